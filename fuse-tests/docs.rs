@@ -1,12 +1,12 @@
 //! Checks the manual against the program.
 
-mod examples;
+pub(crate) mod examples;
 mod ipfs;
 pub(crate) mod reference;
 
 use std::path::Path;
 
-fn read_page(name: &str) -> String {
+pub(crate) fn read_page(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("docs")
         .join(name);

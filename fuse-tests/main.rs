@@ -17,6 +17,7 @@ mod adoption;
 mod arrival;
 mod backup;
 mod busy_files;
+mod cells;
 mod checkout;
 mod clones;
 mod confinement;

@@ -167,3 +167,25 @@ fn a_cell_of_tickets_can_get_a_secret() {
     let second = lab.node("n2").serve().args(flags).start();
     wait_connected(&second, 1);
 }
+
+#[needs::fuse]
+#[test]
+fn a_node_that_has_left_returns_only_on_purpose() {
+    let lab = TestCluster::new();
+    let first = lab.node("n1").args(["--secret", SECRET]).start();
+    let flags = ["--secret", SECRET, "--join", &first.status().listen];
+    let setup = lab.node("n2").args(flags);
+    let leave = |node: RunningNode| {
+        wait_connected(&node, 1);
+        let said = node.try_cli(&["node", "leave"]);
+        assert!(
+            String::from_utf8_lossy(&said.stderr).contains("secret replace"),
+            "{said:?}"
+        );
+        node.terminate();
+        assert_refused(setup.clone(), 5, "--new-identity");
+    };
+    leave(setup.clone().start());
+    leave(setup.clone().join(&first.invite(1)).start());
+    wait_connected(&setup.clone().args(["--new-identity"]).start(), 1);
+}

@@ -12,6 +12,7 @@ mod adopt;
 mod args;
 mod atomic_file;
 mod backups;
+mod cells;
 mod config;
 mod configuration;
 mod conflicts;
@@ -72,12 +73,14 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::{Command, ExitCode};
 
-use cellfs_base::pasted;
+use cellfs_base::{named_cells, pasted};
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use cells::choice::ParsedCommand;
+use cells::{LocalCell, hints};
 use output::Tone;
-use start::ProcessContext;
+use start::{CommandCaller, ProcessContext};
 pub use start::{NodeRunner, RespawnFn};
 use volume_paths::PathArgs;
 
@@ -198,7 +201,7 @@ impl CliCommand {
             Self::Status(a) => status::run(&a),
             Self::Web(a) => web::run(&a),
             Self::Umount(a) => umount::run(&a),
-            Self::Serve(a) => start::serve(&a, process),
+            Self::Serve(a) => start::serve(a, process),
             Self::Service(a) => service::run(&a),
             Self::Config(a) => config::run(a),
             Self::Info(a) => info::run(&a),
@@ -261,44 +264,83 @@ pub fn main_with(
         };
     }
 
+    let caller = if is_mount_helper {
+        CommandCaller::MountHelper
+    } else {
+        CommandCaller::User
+    };
+    match start::catch_panic(|| run_words(words, daemon, respawn, caller)) {
+        Ok(()) => CommandExitCode::Ok,
+        Err(failure) => print_error(&failure),
+    }
+}
+
+/// Parses a command line, chooses its cell, and runs it.
+fn run_words(
+    words: Vec<OsString>,
+    daemon: NodeRunner<'_>,
+    respawn: RespawnFn<'_>,
+    caller: CommandCaller,
+) -> CommandResult<()> {
     let mut program = build_program();
     if words.iter().any(|word| word == "-h") {
         program = program.mut_subcommand("mount", help::shorten_mount_help);
     }
-    let words = match spellings::respell(words, &program) {
-        Ok(words) => words,
-        Err(failure) => return print_error(&failure),
-    };
-    let matches = match program.try_get_matches_from(&words) {
+    let mut words = spellings::respell(words, &program)?;
+    let matches = match program.try_get_matches_from_mut(&words) {
         Ok(matches) => matches,
         Err(e) => return print_clap_message(&e),
     };
+
+    let command = ParsedCommand::new(&program, &matches);
+    if let Some(cell) = command.find_cell_by_folder()? {
+        words.insert(
+            1 + command.names.len(),
+            format!("--cell={}", cell.name).into(),
+        );
+        return run_words(words, daemon, respawn, caller);
+    }
+    if let Some(state) = command.state.as_ref().map(args::StateArgs::dir) {
+        hints::set_named_cell(named_cells::name_of(&state));
+        if let Some(cell) = LocalCell::with_state(&state) {
+            command.name_cell(&cell);
+        }
+    }
+
     let parsed = match CliArgs::from_arg_matches(&matches) {
         Ok(parsed) => parsed,
         Err(e) => return print_clap_message(&e),
     };
-    let process = ProcessContext {
+    parsed.verb.run(ProcessContext {
         args: words.get(1..).unwrap_or_default(),
         matches: matches
             .subcommand()
             .map_or(&matches, |(_, matches)| matches),
         daemon,
         respawn,
-        is_mount_helper,
+        caller,
+    })
+}
+
+/// Prints all failures of a command with several parts but the last, and returns that one.
+fn fail_with_last(mut failures: Vec<CommandError>) -> CommandResult<()> {
+    let Some(last) = failures.pop() else {
+        return Ok(());
     };
-    match start::catch_panic(|| parsed.verb.run(process)) {
-        Ok(()) => CommandExitCode::Ok,
-        Err(failure) => print_error(&failure),
+    for failure in &failures {
+        print_error(failure);
     }
+    Err(last)
 }
 
 /// Prints an error and the hint to standard error, and returns the exit code. A broken pipe prints
-/// nothing.
+/// nothing, and neither does an error whose text was printed already.
 fn print_error(failure: &CommandError) -> CommandExitCode {
-    if failure.code != CommandExitCode::BrokenPipe {
+    if failure.code != CommandExitCode::BrokenPipe && !failure.what.is_empty() {
         let mut err = std::io::stderr().lock();
-        let _ = writeln!(err, "{} {}", Tone::Bad.for_stderr("Error:"), failure.what);
-        if let Some(hint) = &failure.hint {
+        let what = hints::address(&failure.what);
+        let _ = writeln!(err, "{} {what}", Tone::Bad.for_stderr("Error:"));
+        if let Some(hint) = failure.hint.as_deref().map(hints::address) {
             let _ = writeln!(err, "{} {hint}", Tone::Notice.for_stderr("Hint:"));
         }
     }
@@ -306,7 +348,7 @@ fn print_error(failure: &CommandError) -> CommandExitCode {
 }
 
 /// Prints help and version to standard output, and usage errors to standard error.
-fn print_clap_message(e: &clap::Error) -> CommandExitCode {
+fn print_clap_message(e: &clap::Error) -> CommandResult<()> {
     let text = e.render().to_string();
     if e.use_stderr() {
         // A ticket that was pasted with a space arrives as an unexpected argument.
@@ -319,10 +361,10 @@ fn print_clap_message(e: &clap::Error) -> CommandExitCode {
         let reworded = text.strip_prefix("error: ").map(|t| format!("Error: {t}"));
         let text = reworded.unwrap_or(text);
         let _ = write!(std::io::stderr(), "{text}");
-        CommandExitCode::Usage
+        Err(CommandError::usage(""))
     } else {
         let _ = write!(std::io::stdout(), "{text}");
-        CommandExitCode::Ok
+        Ok(())
     }
 }
 

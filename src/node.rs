@@ -20,6 +20,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::id::VolumeName;
+use cellfs_base::known_folders::KnownFolders;
 use cellfs_base::mount_options::MountOptions;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_interfaces::fuse::folders::FolderTable;
@@ -63,6 +64,18 @@ impl NodeInner {
         }
         let open = || self.cell.volumes.open(volume);
         self.folders
-            .mount(dir, options, self.cell.options.read_only, open)
+            .mount(dir, options, self.cell.options.read_only, open)?;
+        self.remember_folder(dir, volume, options);
+        Ok(())
+    }
+
+    /// Notes the volume and the options of a directory for later commands. A full disk must not fail the mount.
+    fn remember_folder(&self, dir: &Path, volume: &VolumeName, mut options: MountOptions) {
+        options.read_only |= self.cell.options.read_only;
+        let id = self.cell.volumes.id_of(volume.clone());
+        let known = KnownFolders::of(&self.cell.options.state);
+        if let Err(error) = known.note_mount(dir, &id, options) {
+            tracing::warn!(dir = %dir.display(), %error, "cannot remember the folder");
+        }
     }
 }

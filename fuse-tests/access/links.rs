@@ -158,6 +158,78 @@ fn a_token_for_the_present_has_no_way_into_the_past() {
 
 #[needs::fuse]
 #[test]
+fn no_repository_or_trash_is_part_of_the_present() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let hidden = [
+        "d/.bare/objects/ab",
+        "d/half-removed/objects/ab",
+        "d/.local/share/Trash/files/letter",
+        "d/bin/files/letter",
+        "d/.hg/store",
+    ];
+    let markers = [
+        "d/.bare/HEAD",
+        "d/half-removed/refs/x",
+        "d/bin/info/letter.trashinfo",
+    ];
+    let shown = ["d/art/objects/vase", "d/site/files/a", "d/site/info/b"];
+    for path in [&hidden[..], &markers, &shown].concat() {
+        let file = nodes[0].at(path);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, "text").unwrap();
+    }
+    nodes[0].cli(&["sync"]);
+    let link = share(&nodes[0], "d", &["--upload", "1M"]);
+
+    // One of the two nodes forwards each request for the leader.
+    for node in &nodes {
+        let get = |path: &str| {
+            let target = format!("/v1/files/cell/{path}consistency=leader");
+            request(node, secret_of(&link), &target, &[])
+        };
+        for path in hidden {
+            assert!(matches!(get(&format!("{path}?")).0, 403 | 404), "{path}");
+        }
+        let listing: Value = serde_json::from_str(&get("d/?recursive=true&").1).unwrap();
+        let entries = listing["entries"].as_array().unwrap().iter();
+        let names =
+            Vec::from_iter(entries.map(|entry| format!("d/{}", entry["name"].as_str().unwrap())));
+        assert_eq!(names, shown);
+    }
+    let hook = format!("{link}half-removed/hooks/post-commit");
+    assert_eq!(curl(&hook, &["-X", "PUT", "-d", "x"]).0, 403);
+}
+
+#[needs::fuse]
+#[test]
+fn a_guest_adds_no_file_that_changes_the_meaning_of_another() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    fs::create_dir(node.at("inbox")).unwrap();
+    for name in ["notes.db", "History", "lost-wal"] {
+        node.write(&format!("inbox/{name}"), "the owner's");
+    }
+    let link = share(&node, "inbox", &["--upload", "1M"]);
+    let put = |name: &str| curl(&format!("{link}{name}"), &["-X", "PUT", "-d", "x"]).0;
+    for name in [
+        "notes.db-wal",
+        "notes.db.wal",
+        "later.db-journal",
+        "History-journal",
+        "History-shm/file",
+        "lost",
+        "HEAD",
+    ] {
+        assert_eq!(put(name), 403, "{name}");
+    }
+    for name in ["hers.db", "travel-journal", "project/Cargo.lock"] {
+        assert_eq!(put(name), 201, "{name}");
+    }
+}
+
+#[needs::fuse]
+#[test]
 fn share_says_why_a_link_would_not_work() {
     let lab = TestCluster::new();
     let a = lab.first("a");

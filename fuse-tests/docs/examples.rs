@@ -25,7 +25,7 @@ const SKIP_MARKERS: [&str; 2] = [
 /// Ends a hang. A script normally takes a few seconds.
 const HANG_TIMEOUT: Duration = Duration::from_secs(240);
 
-pub(super) fn runnable_blocks(page: &str) -> Vec<&str> {
+pub(crate) fn runnable_blocks(page: &str) -> Vec<&str> {
     let mut blocks = Vec::new();
     let mut rest = page;
     while let Some((before, after)) = rest.split_once("\n```sh\n") {

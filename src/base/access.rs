@@ -92,6 +92,13 @@ impl AccessGrant {
         self.volume.is_none() && self.path.is_root() && !self.terms.present_only
     }
 
+    /// Returns the number of names in the grant's path, if the grant shows only the present. Below that depth, it shows
+    /// no repository and no trash. The path itself was chosen on purpose.
+    #[must_use]
+    pub fn depth_of_present(&self) -> Option<usize> {
+        self.terms.present_only.then(|| self.path.names().len())
+    }
+
     /// Checks that the grant shows more than the present files.
     ///
     /// # Errors

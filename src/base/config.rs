@@ -122,6 +122,8 @@ pub struct NodeOptions {
     pub backups: Option<Duration>,
     /// Whether the node exchanges its key for a new one, with which it joins.
     pub takes_new_identity: bool,
+    /// Whether the only member of a cell may move, with its files, into the cell that `join` names.
+    pub may_change_cell: bool,
     /// How clients reach the node over SSH.
     pub ssh: SshOptions,
     /// How members reach the node, and each other through it.
@@ -285,6 +287,7 @@ impl ConfigLayer {
             secret,
             backups,
             takes_new_identity: false,
+            may_change_cell: false,
             checkout: checkout
                 .map(|dir| resolve_path("--checkout", dir))
                 .transpose()?,

@@ -62,6 +62,10 @@ pub const CHECKOUT: u8 = 1;
 pub const ADOPTED: u8 = 1;
 /// The list of folders that may have dead mounts. Stored as the first byte of the file.
 pub const FOLDERS: u8 = 1;
+/// The directories that a node has mounted. Stored as the first byte of the file.
+pub const KNOWN_FOLDERS: u8 = 1;
+/// The ticket of a named cell, which earlier releases refuse. Other tickets begin with [`CELL`].
+pub const NAMED_TICKET: u8 = 2;
 /// The lengths and checksums of files at a clean stop. Stored as the first byte of the file.
 pub const STOP_RECORD: u8 = 1;
 /// The settings of a node's last start. Stored as the first byte of the file.
@@ -116,7 +120,7 @@ impl MergeRules {
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 37] = [
+pub const DISK: [(&str, u8); 38] = [
     ("adopted", ADOPTED),
     ("away", COPY_STATES),
     ("backups", BACKUPS),
@@ -130,6 +134,7 @@ pub const DISK: [(&str, u8); 37] = [
     ("holds", HOLDS),
     ("host-names", HOST_NAMES),
     ("journal", JOURNAL),
+    ("known-folders", KNOWN_FOLDERS),
     ("last-start", LAST_START),
     ("lfs-heads", LFS_HEADS),
     ("lfs-locks", LFS_LOCKS),

@@ -6,16 +6,19 @@
 mod copy;
 mod failure;
 mod merge;
+pub(super) mod mixing;
 mod plan;
 mod progress;
 mod repository;
 
-use std::io::{self, IsTerminal};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
+use cellfs_base::id::VolumeName;
+use cellfs_base::known_folders::KnownFolders;
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_base::sync::lock;
 use cellfs_control::client::ControlClient;
@@ -27,9 +30,11 @@ use cellfs_services::adoption::originals::{HiddenFiles, OriginalStat, open_subdi
 use rustix::fs::{CWD, Mode, OFlags};
 
 use self::merge::{AdoptionRun, AdoptionTally};
+use self::mixing::VolumeClash;
 use self::plan::AdoptionPlan;
+use super::cells::{LocalCell, folders};
 use super::mount_point;
-use super::output::{confirm, print_note};
+use super::output::{can_ask, confirm, print_note};
 use super::paths::quoted;
 use super::start::RespawnFn;
 
@@ -49,29 +54,47 @@ pub(super) enum AdoptionWish {
     Declined,
 }
 
+/// What the user has said about a directory's files.
+#[derive(Clone, Debug)]
+pub(super) struct AdoptionTerms {
+    pub(super) wish: AdoptionWish,
+    /// The volume, if the user has named one. The files may then be mixed with those of another folder.
+    pub(super) volume: Option<VolumeName>,
+}
+
+/// Returns the flag with which a command in a message finds the node, after a space.
+fn name_node(state: &Path) -> String {
+    match LocalCell::with_state(state).filter(|cell| !cell.is_default()) {
+        Some(cell) => format!(" --cell {}", cell.name),
+        None => format!(" --state {}", quoted(state)),
+    }
+}
+
 /// A folder that may hide files.
 #[derive(Debug)]
 pub(super) struct AdoptingFolder {
     dir: PathBuf,
     state: PathBuf,
     wish: AdoptionWish,
+    named_volume: Option<VolumeName>,
     /// Whether this process has seen files in the directory before the mount.
     had_files: bool,
 }
 
 impl AdoptingFolder {
-    pub(super) fn before_mount(dir: &Path, state: &Path, wish: AdoptionWish) -> Self {
+    pub(super) fn before_mount(dir: &Path, state: &Path, terms: &AdoptionTerms) -> Self {
         Self {
             had_files: mount_point::has_files(dir),
-            ..Self::mounted(dir, state, wish)
+            ..Self::mounted(dir, state, terms)
         }
     }
 
-    pub(super) fn mounted(dir: &Path, state: &Path, wish: AdoptionWish) -> Self {
+    pub(super) fn mounted(dir: &Path, state: &Path, terms: &AdoptionTerms) -> Self {
         Self {
             dir: dir.to_owned(),
             state: state.to_owned(),
-            wish,
+            wish: terms.wish,
+            named_volume: terms.volume.clone(),
             had_files: false,
         }
     }
@@ -79,8 +102,7 @@ impl AdoptingFolder {
     /// Asks before a new node hides any files. Later, only the node knows whether the files are adopted already.
     pub(super) fn ask_before_first_mount(&mut self) {
         let is_new = !self.state.join("cell").exists();
-        let can_ask = io::stdin().is_terminal() && io::stderr().is_terminal();
-        if self.wish != AdoptionWish::Offer || !self.had_files || !is_new || !can_ask {
+        if self.wish != AdoptionWish::Offer || !self.had_files || !is_new || !can_ask() {
             return;
         }
         print_note(format!(
@@ -123,13 +145,18 @@ impl AdoptingFolder {
     ) -> CommandResult<AdoptingListener<L>> {
         let mut child = None;
         if self.wish == AdoptionWish::Adopt || self.had_files && self.offer() {
-            let mut command = respawn(&[
+            let mut words = vec![
                 "mount".into(),
                 self.dir.into(),
                 "--adopt".into(),
                 "--state".into(),
                 self.state.into(),
-            ])?;
+            ];
+            words.extend(
+                self.named_volume
+                    .map(|volume| format!("--volume={volume}").into()),
+            );
+            let mut command = respawn(&words)?;
             command.stdin(Stdio::null());
             child = Some(command);
         }
@@ -144,12 +171,20 @@ impl AdoptingFolder {
 
     fn adopt_command(&self) -> String {
         let dir = quoted(&self.dir);
-        format!("cellfs mount {dir} --adopt --state {}", quoted(&self.state))
+        let volume = self
+            .named_volume
+            .as_ref()
+            .map(|volume| format!(" --volume {volume}"));
+        let node = name_node(&self.state);
+        format!(
+            "cellfs mount {dir} --adopt{}{node}",
+            volume.unwrap_or_default()
+        )
     }
 
     fn umount_command(&self) -> String {
         let dir = quoted(&self.dir);
-        format!("cellfs umount {dir} --state {}", quoted(&self.state))
+        format!("cellfs umount {dir}{}", name_node(&self.state))
     }
 
     fn warn(&self) {
@@ -167,13 +202,30 @@ impl AdoptingFolder {
     /// Returns whether the user wants the files taken in now. Otherwise prints the command for later.
     fn offer(&self) -> bool {
         self.warn();
-        let can_ask = io::stdin().is_terminal() && io::stderr().is_terminal();
-        if self.wish == AdoptionWish::Offer && can_ask && confirm(QUESTION) {
+        if let Err(clash) = self.refuse_mixing() {
+            print_note(format!("They are not copied into it: {}.", clash.what));
+            print_note(format!("Hint: {}", clash.hint.unwrap_or_default()));
+            return false;
+        }
+        if self.wish == AdoptionWish::Offer && can_ask() && confirm(QUESTION) {
             return true;
         }
         print_note("To copy them into the folder, while it stays mounted:");
         print_note(format!("  {}", self.adopt_command()));
         false
+    }
+
+    /// Fails if the mounted volume has another folder, unless the user has named it.
+    fn refuse_mixing(&self) -> CommandResult<()> {
+        if self.named_volume.is_some() {
+            return Ok(());
+        }
+        let known = folders::read_known(&self.state)?;
+        let own = known.iter().find(|folder| folder.dir() == self.dir);
+        match own.and_then(|own| VolumeClash::find(&self.dir, &own.volume, &known)) {
+            Some(clash) => Err(clash.to_error(&self.state)),
+            None => Ok(()),
+        }
     }
 
     fn explain_originals(&self) {
@@ -238,6 +290,11 @@ impl AdoptingFolder {
             let hint = format!("`{}` uncovers them", self.umount_command());
             return Err(CommandError::failed(what).hint(hint));
         }
+
+        if report.hidden != HiddenFiles::Adopted {
+            self.refuse_mixing()?;
+        }
+        KnownFolders::of(&self.state).note_adoption(&self.dir)?;
 
         cellfs_base::descriptors::raise_limit();
         let covered = self.open_covered(&report)?;

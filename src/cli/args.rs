@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use cellfs_base::cid::Cid;
 use cellfs_base::config::paths::{ROOT_STATE, default_state, expand_home};
 use cellfs_base::id::VolumeName;
+use cellfs_base::named_cells;
+use cellfs_base::readable::format_names;
 use cellfs_control::Command;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -12,6 +14,7 @@ use cellfs_services::objects::commands::ObjectQuery;
 use clap::Args;
 use serde::Serialize;
 
+use super::cells::{self, LocalCell};
 use super::output::print_json;
 
 #[derive(Clone, Debug, Args)]
@@ -20,11 +23,25 @@ pub(super) struct StateArgs {
     /// ~/.local/state/cellfs]
     #[arg(long, value_name = "DIR", env = "CELLFS_STATE")]
     pub(super) state: Option<PathBuf>,
+    /// Cell on this machine, by its name [default: that of the folder, else the default cell]
+    #[arg(long, value_name = "NAME", value_parser = cells::parse_name)]
+    pub(super) cell: Option<String>,
 }
 
 impl StateArgs {
+    /// Returns whether a flag, a variable or a folder has chosen the node.
+    pub(super) fn is_chosen(&self) -> bool {
+        self.state.is_some() || self.cell.is_some()
+    }
+
+    /// Returns the chosen state directory as it was given. `--cell` takes precedence over the variable.
+    pub(super) fn given_dir(&self) -> Option<PathBuf> {
+        let named = self.cell.as_deref().map(named_cells::state_of);
+        named.or_else(|| self.state.clone())
+    }
+
     pub(super) fn dir(&self) -> PathBuf {
-        let dir = self.state.clone().unwrap_or_else(default_state);
+        let dir = self.given_dir().unwrap_or_else(default_state);
         let dir = expand_home(dir.clone()).unwrap_or(dir);
         std::path::absolute(&dir).unwrap_or(dir)
     }
@@ -32,9 +49,18 @@ impl StateArgs {
     pub(super) fn connect(&self) -> CommandResult<ControlClient> {
         let dir = self.dir();
         ControlClient::connect(&dir).map_err(|failure| {
+            let cell = LocalCell::with_state(&dir);
+            let named = LocalCell::list().into_iter().filter(|cell| !cell.is_default());
+            let named = format_names(named.map(|cell| cell.name));
             // An ordinary user cannot look into root's state directory.
-            let belongs_to_root = self.state.is_none() && !dir.join("cell").exists();
-            if belongs_to_root && dir != Path::new(ROOT_STATE) && Path::new(ROOT_STATE).is_dir() {
+            let belongs_to_root = !self.is_chosen() && !dir.join("cell").exists();
+            if let Some(cell) = cell.filter(|cell| !cell.is_default()) {
+                failure.hint(format!("to start it again: cellfs mount --cell {}", cell.name))
+            } else if !self.is_chosen() && !named.is_empty() {
+                failure.hint(format!(
+                    "that is the default cell; for {named}, run the command in its folder or add --cell NAME"
+                ))
+            } else if belongs_to_root && dir != Path::new(ROOT_STATE) && Path::new(ROOT_STATE).is_dir() {
                 failure.hint(format!(
                     "root has a node on this machine, in {ROOT_STATE}; run the command with sudo"
                 ))

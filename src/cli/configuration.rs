@@ -16,9 +16,9 @@ use super::start_flags::RememberedFlags;
 
 #[derive(Debug, Args)]
 pub(super) struct NodeArgs {
-    /// Volume to mount, and the default of the node's commands [default: cell]
+    /// Volume to mount, and the default of the node's commands; a directory remembers it [default: cell]
     #[arg(long, value_name = "NAME", env = "CELLFS_VOLUME")]
-    volume: Option<String>,
+    pub(super) volume: Option<String>,
     #[command(flatten)]
     pub(super) state: StateArgs,
     /// Display name of the node; remembered for later starts [default: the host name]
@@ -284,16 +284,25 @@ pub(super) fn to_usage_error(error: ConfigError) -> CommandError {
 }
 
 impl NodeArgs {
+    fn read_file(&self) -> CommandResult<ConfigLayer> {
+        match &self.config {
+            Some(path) => ConfigLayer::read(path).map_err(to_usage_error),
+            None => Ok(ConfigLayer::default()),
+        }
+    }
+
+    /// Merges flags, environment and file, which need no state directory.
+    pub(super) fn read_sources(&self, mount: &[String]) -> CommandResult<ConfigLayer> {
+        Ok(self.config_layer(mount).over(self.read_file()?))
+    }
+
     /// Merges flags, environment, file and remembered flags into options.
     pub(super) fn settings(
         &self,
         dir: Option<PathBuf>,
         mount: &[String],
     ) -> CommandResult<StartSettings> {
-        let file = match &self.config {
-            Some(path) => ConfigLayer::read(path).map_err(to_usage_error)?,
-            None => ConfigLayer::default(),
-        };
+        let file = self.read_file()?;
         let flags = self.config_layer(mount);
         let source = flags.clone().over(file.clone());
         let only_state = ConfigLayer {
@@ -332,7 +341,7 @@ impl NodeArgs {
             ssh_key_file: self.ssh.ssh_key_file.clone(),
             ssh_host_key: self.ssh.ssh_host_key.clone(),
             volume: self.volume.clone(),
-            state: self.state.state.clone(),
+            state: self.state.given_dir(),
             listen: self.network.listen.clone(),
             tls_cert: self.network.tls_cert.clone(),
             tls_key: self.network.tls_key.clone(),

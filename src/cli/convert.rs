@@ -1,6 +1,6 @@
 //! The command `cellfs volume convert`, and the flag `--media` of `cellfs volume create`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
@@ -15,7 +15,7 @@ use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{print_line, print_note};
-use super::volume_paths::{resolve_path, resolve_target};
+use super::volume_paths::{resolve_target, select_volume};
 
 const CONSEQUENCES: [&str; 3] = [
     "  A deleted or replaced one expires; see `cellfs volume retention`.",
@@ -92,10 +92,9 @@ pub(super) fn run(args: &ConvertArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let of = match &args.path {
         Some(path) => resolve_target(&mut client, path, &args.volume)?,
-        // The current directory only selects the volume.
         None => PathRequest {
+            volume: select_volume(&mut client, &args.volume)?,
             path: VolumePath::default(),
-            ..resolve_path(&mut client, Path::new("."), &args.volume)?
         },
     };
     let mut command = ConvertCommand {

@@ -40,7 +40,9 @@ pub(super) const MOUNT_EXAMPLES: &str = "Examples:
   cellfs mount ~/cell                 Start a cell, or mount it again
   cellfs mount ~/cell --join TICKET   Join with the ticket of `cellfs invite`
   cellfs mount ~/Documents --adopt    Share the files that a directory has
-  cellfs mount ~/cell --keep pinned   Fetch large files only when they are read or pinned";
+  cellfs mount ~/trip --cell trip     Start a separate cell, to share only this folder with someone
+  cellfs mount ~/cell --keep pinned   Fetch large files only when they are read or pinned
+  cellfs mount                        Mount all folders of this machine again";
 
 pub(super) const CONFIG_EXAMPLES: &str = "Examples:
   cellfs config                        Show each setting, and where its value comes from
@@ -48,7 +50,12 @@ pub(super) const CONFIG_EXAMPLES: &str = "Examples:
   cellfs config unset upload-rate      Return to the default";
 
 pub(super) const INVITE_EXAMPLES: &str = "On the other machine, install cellfs and run:
-  cellfs mount ~/cell --join TICKET";
+  cellfs mount ~/cell --join TICKET
+
+A ticket opens every folder of its cell, with the whole history. To give another person one folder:
+  cellfs mount ~/trip --cell trip   Make a cell for that folder; add --adopt if it has files
+  cellfs invite ~/trip              Print its ticket
+  cellfs node forget NAME           Run in that folder, this ends the other machine's access";
 
 pub(super) const SHARE_EXAMPLES: &str = "Examples:
   cellfs share offer.pdf                A link that works for 7 days
@@ -74,7 +81,15 @@ pub(super) const RESOLVE_EXAMPLES: &str = "Examples:
   cellfs resolve notes.txt --edit          Combine the versions in an editor";
 
 /// The arguments that `cellfs mount -h` shows.
-const FIRST_DAY_ARGUMENTS: [&str; 6] = ["dir", "join", "adopt", "name", "volume", "read_only"];
+const FIRST_DAY_ARGUMENTS: [&str; 7] = [
+    "dir",
+    "join",
+    "adopt",
+    "cell",
+    "name",
+    "volume",
+    "read_only",
+];
 
 /// Leaves the flags that nobody needs on the first day to `--help`.
 pub(super) fn shorten_mount_help(mount: Command) -> Command {

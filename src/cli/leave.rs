@@ -13,6 +13,7 @@ use cellfs_services::handover::leave::LAST_MEMBER;
 use cellfs_services::handover::reports::HandoverProgress;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::members::commands::{MembersCommand, MembershipState};
+use cellfs_services::members::secret::HasSecretCommand;
 use clap::Args;
 
 use super::args::StateArgs;
@@ -170,6 +171,8 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
     }
 
     let status = state.call(&StatusCommand)?;
+    // A node of an earlier release does not know the question.
+    let has_secret = state.call(&HasSecretCommand).unwrap_or(false);
     let local_paths: u64 = status.volumes.iter().map(|entry| entry.local).sum();
     stop_node(state, |client| {
         if force {
@@ -179,6 +182,13 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
         }
     })?;
     print_note("This node has left the cell.");
+    if has_secret && !is_last {
+        print_note(format!(
+            "its files, its key and the cell's secret stay on this disk. Before you give the machine away, run on a \
+             member: `cellfs node forget {}` and `cellfs node secret replace`",
+            status.node
+        ));
+    }
     if local_paths > 0 && !force {
         print_note(format!(
             "no other member has this node's {}; `cellfs volume export` copies them out of {}",

@@ -1,21 +1,25 @@
 //! The commands `sync` and `locate`, and the sentences about consistency levels.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeout};
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
+use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::health::commands::VerdictAge;
 use cellfs_services::levels::commands::{CountHostsCommand, LocateCommand, SyncCommand};
 use cellfs_services::levels::reports::ReplicaReport;
+use cellfs_services::volumes::commands::PathRequest;
 use clap::Args;
+use serde_json::json;
 
-use super::args::{OutputArgs, VolumeArgs};
+use super::args::{OutputArgs, StateArgs, VolumeArgs};
+use super::cells::{self, LocalCell, hints};
 use super::output::{TextTable, print_json, print_line, print_note, sanitize, short_id};
 use super::status::{ask_for_overview, describe_sole_copies};
-use super::volume_paths::{PathArgs, resolve_path};
+use super::volume_paths::{PathArgs, resolve_path, select_volume};
 
 #[derive(Debug, Args)]
 pub(super) struct SyncArgs {
@@ -44,33 +48,82 @@ pub(super) fn parse_level(text: &str) -> Result<ConsistencyLevel, String> {
 }
 
 pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
-    let mut client = args.show.connect()?;
-    let path = args.path.as_deref().unwrap_or_else(|| Path::new("."));
-    let mut of = resolve_path(&mut client, path, &args.volume)?;
-    if args.path.is_none() {
-        // The current directory only selects the volume.
-        of.path = VolumePath::default();
+    let covers_machine = args.path.is_none() && args.volume.name()?.is_none();
+    let cells = cells::list_unless_chosen(&args.show.state).filter(|_| covers_machine);
+    match cells {
+        Some(cells) if args.show.json => sync_as_json(args, &cells),
+        Some(cells) => cells::run_for_each(&cells, |state| sync_cell(args, state)),
+        None => sync_cell(args, &args.show.state),
     }
+}
 
+/// Prints the report of the first cell, with those of the others in a further field.
+fn sync_as_json(args: &SyncArgs, cells: &[LocalCell]) -> CommandResult<()> {
+    let mut reports = Vec::new();
+    let mut failures = Vec::new();
+    for cell in cells {
+        let outcome = cell.to_args().connect().and_then(|mut client| {
+            let of = resolve_subject(&mut client, args)?;
+            let report = wait_for_level(&mut client, args, of)?;
+            let mut value = json!(report);
+            value["cell_name"] = json!(cell.name);
+            reports.push(value);
+            require_sync_level(&report)
+        });
+        failures.extend(
+            outcome
+                .err()
+                .map(|failure| hints::attribute_failure(failure, &cell.name)),
+        );
+    }
+    if let Some((first, others)) = reports.split_first() {
+        let mut value = first.clone();
+        value["other_cells"] = json!(others);
+        print_json(&value)?;
+    }
+    super::fail_with_last(failures)
+}
+
+fn resolve_subject(client: &mut ControlClient, args: &SyncArgs) -> CommandResult<PathRequest> {
+    match &args.path {
+        Some(path) => resolve_path(client, path, &args.volume),
+        None => Ok(PathRequest {
+            volume: select_volume(client, &args.volume)?,
+            path: VolumePath::default(),
+        }),
+    }
+}
+
+fn wait_for_level(
+    client: &mut ControlClient,
+    args: &SyncArgs,
+    of: PathRequest,
+) -> CommandResult<ReplicaReport> {
     let demand = ConsistencyDemand {
         level: args.level,
         timeout: args.timeout,
     };
-    // A node of an older release does not know this command.
-    let hosts = client.call(&CountHostsCommand(of.clone())).unwrap_or(0);
     let mut shown = String::new();
     let command = SyncCommand {
         of,
         demand,
         spares_saves: false,
     };
-    let report = client.call_with_progress(&command, |progress| {
+    client.call_with_progress(&command, |progress| {
         let line = describe_progress(progress);
         if line != shown {
             print_note(&line);
             shown = line;
         }
-    })?;
+    })
+}
+
+fn sync_cell(args: &SyncArgs, state: &StateArgs) -> CommandResult<()> {
+    let mut client = state.connect()?;
+    let of = resolve_subject(&mut client, args)?;
+    // A node of an older release does not know this command.
+    let hosts = client.call(&CountHostsCommand(of.clone())).unwrap_or(0);
+    let report = wait_for_level(&mut client, args, of)?;
     if args.show.json {
         print_json(&report)?;
     } else if report.reached {
@@ -88,13 +141,16 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
             print_note(format!("Only here: {line}"));
         }
     }
+    require_sync_level(&report)
+}
 
+fn require_sync_level(report: &ReplicaReport) -> CommandResult<()> {
     let hint = if report.lacking.is_empty() {
         "waiting does not help: ask for a lower --level, or for more copies"
     } else {
         "run the command again, or with a longer --timeout; cellfs status shows the nodes"
     };
-    require_level(&report, hint)
+    require_level(report, hint)
 }
 
 /// Fails with `hint` unless the level is reached.

@@ -1,20 +1,26 @@
 //! The commands `members`, `invite`, `tickets` and `admit`.
 
 use std::io::{self, IsTerminal};
+use std::path::PathBuf;
 
-use cellfs_base::duration;
+use cellfs_base::{duration, named_cells};
+use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::members::commands::{
     AdmitCommand, InviteCommand, MemberRole, MembersCommand, ReadOnlyInviteCommand,
     WriterInviteCommand,
 };
 use cellfs_services::members::tickets::{ListTicketsCommand, RevokeTicketCommand};
+use cellfs_services::volumes::admission::describe_admission;
+use cellfs_services::volumes::commands::ListVolumesCommand;
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs};
 use super::output::{
     TextTable, format_time, note_names, print_json_list, print_line, print_note, short_id,
 };
+use super::volume_paths::require_folder;
 
 pub(super) fn list(args: &OutputArgs) -> CommandResult<()> {
     let members = args.call(&MembersCommand)?;
@@ -49,6 +55,9 @@ pub(super) fn list(args: &OutputArgs) -> CommandResult<()> {
 
 #[derive(Debug, Args)]
 pub(super) struct InviteArgs {
+    /// A folder of the cell to invite into; the ticket opens all folders of that cell
+    #[arg(value_name = "FOLDER")]
+    path: Option<PathBuf>,
     /// How many nodes may join with the ticket
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
@@ -59,8 +68,9 @@ pub(super) struct InviteArgs {
     #[arg(long)]
     token: bool,
     /// What the nodes may change: files, members and settings (admin), only files (writer), or nothing (reader)
-    #[arg(long, value_name = "ROLE", default_value = "admin")]
-    role: MemberRole,
+    /// [default: admin, and writer in a named cell]
+    #[arg(long, value_name = "ROLE")]
+    role: Option<MemberRole>,
     /// The same as --role reader
     #[arg(long, conflicts_with = "role")]
     read_only: bool,
@@ -78,10 +88,22 @@ pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
         expires_s,
         only_token: args.token,
     };
-    let ticket = match args.role {
-        MemberRole::Admin if !args.read_only => args.state.call(&request)?,
+    let mut client = args.state.connect()?;
+    if let Some(path) = &args.path {
+        require_folder(&mut client, path)?;
+    }
+    let state = args.state.dir();
+    let role = match args.role {
+        _ if args.read_only => MemberRole::Reader,
+        Some(role) => role,
+        None if named_cells::is_named(&state) => MemberRole::Writer,
+        None => MemberRole::Admin,
+    };
+    let opening = describe_opening(&mut client, role)?;
+    let ticket = match role {
+        MemberRole::Admin => args.state.call(&request)?,
         MemberRole::Writer => args.state.call(&WriterInviteCommand(request))?,
-        MemberRole::Admin | MemberRole::Reader => {
+        MemberRole::Reader => {
             let issued = args.state.call(&ReadOnlyInviteCommand(request))?;
             let title =
                 "these members refuse connections of read-only members until they are upgraded";
@@ -90,12 +112,30 @@ pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
         }
     };
     print_line(ticket)?;
+    print_note(opening);
     if io::stdout().is_terminal() && !args.token {
-        print_note(
-            "Treat this ticket like a password. On the other machine, run: cellfs mount DIR --join TICKET",
-        );
+        let dir = named_cells::name_of(&state)
+            .map_or_else(|| "DIR".to_owned(), |name| format!("~/{name}"));
+        print_note(format!(
+            "Treat this ticket like a password. On the other machine, run: cellfs mount {dir} --join TICKET"
+        ));
+        if !named_cells::is_named(&state) {
+            print_note(
+                "To give another person only one folder, make a cell for it: cellfs mount DIR --cell NAME",
+            );
+        }
     }
     Ok(())
+}
+
+/// Says which folders a new member gets, and what it may do.
+pub(super) fn describe_opening(
+    client: &mut ControlClient,
+    role: MemberRole,
+) -> CommandResult<String> {
+    let volumes = client.call(&ListVolumesCommand)?;
+    let mounts = client.call(&StatusCommand)?.mounts;
+    Ok(describe_admission(role, &volumes, &mounts))
 }
 
 #[derive(Debug, Args)]
@@ -107,7 +147,9 @@ pub(super) struct AdmitArgs {
 }
 
 pub(super) fn admit(args: AdmitArgs) -> CommandResult<()> {
+    let opening = describe_opening(&mut args.state.connect()?, MemberRole::Admin)?;
     let member = args.state.call(&AdmitCommand { code: args.code })?;
+    print_note(opening);
     print_line(format!("admitted {} ({})", member.node, member.name))
 }
 

@@ -12,6 +12,8 @@ use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use clap::builder::styling::AnsiColor;
 use serde::Serialize;
 
+use super::cells::hints;
+
 /// Erases the current line of a terminal, for progress that is redrawn in place.
 pub(super) const CLEAR_LINE: &str = "\r\x1b[2K";
 
@@ -114,9 +116,10 @@ pub(super) fn print_json_list(key: &str, items: &[impl Serialize]) -> CommandRes
     print_json(&BTreeMap::from([(key, items)]))
 }
 
-/// Prints a line without control characters to standard error.
+/// Prints a line without control characters to standard error. The commands in it lead to the same cell.
 pub(super) fn print_note(text: impl Display) {
-    let _ = writeln!(io::stderr(), "{}", sanitize(&text.to_string()));
+    let text = hints::address(&text.to_string());
+    let _ = writeln!(io::stderr(), "{}", sanitize(&text));
 }
 
 /// Like [`print_names`], to standard error.
@@ -124,6 +127,11 @@ pub(super) fn note_names(title: &str, names: &[String]) {
     if !names.is_empty() {
         print_note(format!("{title}: {}", names.join(", ")));
     }
+}
+
+/// Returns whether a person sees questions and can answer them.
+pub(super) fn can_ask() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
 /// Asks on standard error, and returns whether the answer is yes.

@@ -2,6 +2,11 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use cellfs_base::id::VolumeName;
+
+/// Leaves room for a number in the name of a volume or a cell.
+const STEM_CHARS_MAX: usize = 64;
+
 /// Makes a path absolute and resolves `.` and `..` lexically.
 pub(super) fn lexical(path: &Path) -> PathBuf {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
@@ -29,9 +34,44 @@ pub(super) fn quoted(path: &Path) -> String {
     }
 }
 
+/// Returns a free name for a volume or a cell that resembles the name of a directory.
+pub(super) fn name_after(
+    dir: Option<&Path>,
+    fallback: &str,
+    is_free: impl Fn(&str) -> bool,
+) -> VolumeName {
+    let name = dir.and_then(Path::file_name).unwrap_or_default();
+    let name = name.to_string_lossy();
+    let words = name.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+    let mut stem = Vec::from_iter(words.filter(|word| !word.is_empty())).join("-");
+    stem.truncate(STEM_CHARS_MAX);
+    if stem.is_empty() {
+        fallback.clone_into(&mut stem);
+    }
+
+    let mut name = stem.clone();
+    for number in 2.. {
+        if is_free(&name) {
+            break;
+        }
+        name = format!("{stem}-{number}");
+    }
+    name.parse()
+        .expect("letters, digits, '_' and inner '-' make a valid name")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn any_directory_gives_a_valid_and_free_name() {
+        let name = |dir: &str| name_after(Some(Path::new(dir)), "shared", |name| name != "trip");
+        assert_eq!(name("/home/trip").as_str(), "trip-2");
+        assert_eq!(name("/home/.Our photos.git").as_str(), "Our-photos-git");
+        assert_eq!(name("/home/\u{5199}\u{771f}").as_str(), "shared");
+        assert_eq!(name(&"x".repeat(255)).as_str().len(), STEM_CHARS_MAX);
+    }
 
     #[test]
     fn paths_are_cleaned_and_quoted() {

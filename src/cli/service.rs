@@ -21,26 +21,39 @@ use clap::Subcommand;
 
 use self::unit::{GENERATED_MARK, ServiceFolder, ServicePlan};
 use super::args::StateArgs;
+use super::cells::{self, LocalCell};
 use super::config::keys::{FOLDER_KEYS, SettingKey};
-use super::config::last_start::{LastStart, SettingOrigin};
+use super::config::last_start::LastStart;
 use super::config::stored::{StoredSettings, read_table};
 use super::output::{print_line, print_note};
 
-/// The settings that only a node's first start needs.
-const JOINING_KEYS: [&str; 5] = ["state", "join", "join-timeout", "token", "discover"];
-
 #[derive(Debug, Subcommand)]
 pub(super) enum ServiceSubcommand {
-    /// Start this node after each boot, with its present folders and settings
+    /// Start this node after each boot, with its present folders and settings; outside a folder, every cell
     Enable(StateArgs),
     /// No longer start this node after a boot; it keeps running now
     Disable(StateArgs),
 }
 
 pub(super) fn run(command: &ServiceSubcommand) -> CommandResult<()> {
-    match command {
-        ServiceSubcommand::Enable(state) => enable(state),
-        ServiceSubcommand::Disable(state) => disable(&state.dir()),
+    let (ServiceSubcommand::Enable(chosen) | ServiceSubcommand::Disable(chosen)) = command;
+    let apply = |state: &StateArgs| match command {
+        ServiceSubcommand::Enable(_) => enable(state),
+        ServiceSubcommand::Disable(_) => disable(&state.dir()),
+    };
+    match cells::list_unless_chosen(chosen) {
+        Some(cells) => cells::run_for_each(&cells, apply),
+        None => apply(chosen),
+    }
+}
+
+/// Says that a new cell does not come back after a boot, if the default cell does.
+pub(super) fn note_if_only_default_starts(state: &Path) {
+    let starts = |state: &Path| NodeService::of(state).is_ok_and(|service| service.is_enabled());
+    if starts(&default_state()) && !starts(state) {
+        print_note(
+            "Unlike the default cell, it does not start at boot until you run: cellfs service enable",
+        );
     }
 }
 
@@ -71,6 +84,8 @@ impl NodeService {
 
         let name = if state == default_state() {
             "cellfs.service".to_owned()
+        } else if let Some(cell) = LocalCell::with_state(state) {
+            format!("cellfs-{}.service", cell.name)
         } else {
             let mut hasher = Sha256Hasher::default();
             hasher.update(state.as_os_str().as_encoded_bytes());
@@ -175,11 +190,8 @@ fn write_unit_file(path: &Path, text: &str) -> CommandResult<()> {
 /// Returns the flags and variables of the running node that later starts need.
 fn list_lasting_flags(start: &LastStart) -> CommandResult<BTreeMap<&'static str, Vec<String>>> {
     let mut flags = BTreeMap::new();
-    for (name, setting) in &start.settings {
-        if setting.origin >= SettingOrigin::File
-            || JOINING_KEYS.contains(&name.as_str())
-            || FOLDER_KEYS.contains(&name.as_str())
-        {
+    for (name, setting) in start.list_lasting_settings() {
+        if FOLDER_KEYS.contains(&name) {
             continue;
         }
         let key = SettingKey::find_storable(name)?;

@@ -63,7 +63,7 @@ const HINTS: [(&str, &str); 2] = [
     ),
 ];
 
-/// Returns the command line in today's spelling, with a `--state` from before the command after it.
+/// Returns the command line in today's spelling, with a `--state` or `--cell` from before the command after it.
 ///
 /// # Errors
 /// Fails with a hint for a word that people often guess.
@@ -103,11 +103,13 @@ pub(super) fn respell(mut words: Vec<OsString>, program: &Command) -> CommandRes
     Ok(words)
 }
 
-/// Removes the flag `--state` with its value, if it stands at the index.
+/// Removes the flag `--state` or `--cell` with its value, if it stands at the index.
 fn take_state(words: &mut Vec<OsString>, at: usize) -> Vec<OsString> {
     match words.get(at).map(|word| word.as_encoded_bytes()) {
-        Some(b"--state") if words.len() > at + 1 => words.drain(at..at + 2).collect(),
-        Some(word) if word.starts_with(b"--state=") => vec![words.remove(at)],
+        Some(b"--state" | b"--cell") if words.len() > at + 1 => words.drain(at..at + 2).collect(),
+        Some(word) if word.starts_with(b"--state=") || word.starts_with(b"--cell=") => {
+            vec![words.remove(at)]
+        }
         _ => Vec::new(),
     }
 }
@@ -149,6 +151,7 @@ mod tests {
             ("c replicas --state s 3", "c copies --state s 3"),
             ("c copies --state s pin f", "c copies pin --state s f"),
             ("c --state s mount -- d", "c mount --state s -- d"),
+            ("c --cell trip node stop", "c node stop --cell trip"),
             ("c --state", "c --state"),
             ("c --state s node", "c node"),
         ] {

@@ -1,15 +1,18 @@
 //! `mount` and `serve`: attach to a running node, or start a node in the foreground or background.
 
+mod background;
+mod node_plan;
+mod plan;
+mod remount;
+mod volume_plan;
+
 use std::ffi::OsString;
-use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, IsTerminal};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use cellfs_base::config::NodeOptions;
-use cellfs_base::container::{self, log_hint};
 use cellfs_base::id::VolumeName;
 use cellfs_base::pasted;
 use cellfs_base::readable::format_names;
@@ -17,34 +20,35 @@ use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_control::lock::{StateLock, StateLockError};
 use cellfs_control::readiness::{
-    ReadinessReporter, StartupEvent, StartupListener, StartupPipe, StartupWatcher,
+    ReadinessReporter, ReadyInfo, StartupEvent, StartupListener, StartupPipe,
 };
 use cellfs_control::restart::{CHECKS_SETTINGS, takes_over};
 use cellfs_interfaces::http;
 use cellfs_services::backups::refuse_start_in_backup;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::lifecycle::AttachCommand;
-use cellfs_services::members::commands::ReconnectCommand;
+use cellfs_services::members::commands::{MemberRole, MountTicketCommand, ReconnectCommand};
 use cellfs_services::members::identity_mark;
 use cellfs_services::volumes::commands::ListVolumesCommand;
 use cellfs_services::volumes::reports::VolumeSummary;
 use clap::Args;
 
-use super::adopt::{AdoptingFolder, AdoptionWish};
+use self::background::spawn_background;
+use self::plan::StartPlan;
+use super::adopt::{AdoptingFolder, AdoptionTerms, AdoptionWish};
 use super::args::StateArgs;
 use super::configuration::{NodeArgs, StartSettings};
-use super::output::{or_text, print_note, print_raw};
+use super::members::describe_opening;
+use super::output::{print_note, print_raw};
 use super::start_flags::{RememberedFlags, refuse_ignored};
 use super::startup_screen::{StartupScreen, print_ready_info};
 use super::{logging, lone_join, mount_point, restart, umount};
 
 /// The flag marking a child process as the background node.
 const DETACHED: &str = "--detached";
+/// The variable that lets that child move into another cell. A flag would keep it from restarting as an earlier release.
+const MAY_CHANGE_CELL: &str = "CELLFS_MAY_CHANGE_CELL";
 
-/// A larger log is rotated when a node starts.
-const LOG_BYTES_MAX: u64 = 16 << 20;
-/// How long a node whose start has failed may take to end.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a mount waits for the node that another command is starting.
 const RIVAL_START_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -66,15 +70,24 @@ pub(super) struct ProcessContext<'a> {
     pub(super) matches: &'a clap::ArgMatches,
     pub(super) daemon: NodeRunner<'a>,
     pub(super) respawn: RespawnFn<'a>,
-    /// The helper prints no result, because its output ends in logs and the result has a ticket and a token.
-    pub(super) is_mount_helper: bool,
+    pub(super) caller: CommandCaller,
+}
+
+/// Who runs a command. Only a user gets the result of a start, which has a ticket and a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CommandCaller {
+    User,
+    /// mount(8), whose output ends in logs.
+    MountHelper,
+    /// `cellfs mount` without a directory.
+    Remount,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct MountArgs {
-    /// Directory to mount on; created if it is missing
+    /// Directory to mount on; created if it is missing [default: all that were mounted before]
     #[arg(value_name = "DIR")]
-    dir: PathBuf,
+    dir: Option<PathBuf>,
     /// Copy the files that DIR has into the folder; also works while DIR is mounted
     #[arg(long)]
     adopt: bool,
@@ -86,16 +99,47 @@ pub(super) struct MountArgs {
 }
 
 pub(super) fn mount(args: MountArgs, process: ProcessContext<'_>) -> CommandResult<()> {
-    let wish = if args.adopt {
-        AdoptionWish::Adopt
-    } else {
-        AdoptionWish::Offer
+    let Some(dir) = args.dir else {
+        return remount::mount_all(&args.node, process).map_err(redact);
     };
-    start(&args.node, Some(args.dir), &args.options, wish, process).map_err(redact)
+    let wish = match process.caller {
+        _ if args.adopt => AdoptionWish::Adopt,
+        CommandCaller::Remount => AdoptionWish::Declined,
+        CommandCaller::User | CommandCaller::MountHelper => AdoptionWish::Offer,
+    };
+    plan_and_start(args.node, Some(dir), &args.options, wish, process).map_err(redact)
 }
 
-pub(super) fn serve(args: &NodeArgs, process: ProcessContext<'_>) -> CommandResult<()> {
-    start(args, None, &[], AdoptionWish::Offer, process).map_err(redact)
+pub(super) fn serve(args: NodeArgs, process: ProcessContext<'_>) -> CommandResult<()> {
+    plan_and_start(args, None, &[], AdoptionWish::Offer, process).map_err(redact)
+}
+
+fn plan_and_start(
+    mut args: NodeArgs,
+    dir: Option<PathBuf>,
+    mount: &[String],
+    wish: AdoptionWish,
+    process: ProcessContext<'_>,
+) -> CommandResult<()> {
+    let mut plan = StartPlan {
+        flags: Vec::new(),
+        may_change_cell: args.detached && std::env::var_os(MAY_CHANGE_CELL).is_some(),
+        adoption: AdoptionTerms { wish, volume: None },
+        asks_for_volume: false,
+    };
+    // These processes repeat a command line that has the results of a plan already.
+    let is_planned = args.detached || takes_over() || std::env::var_os(CHECKS_SETTINGS).is_some();
+    if !is_planned && !mount_point::is_remount(mount) {
+        plan.settle(&mut args, dir.clone(), mount, process.caller)?;
+    }
+
+    let mut words = process.args.to_vec();
+    words.splice(1..1, plan.flags.iter().cloned());
+    let process = ProcessContext {
+        args: &words,
+        ..process
+    };
+    start(&args, dir, mount, &plan, process)
 }
 
 /// Removes tickets and tokens from a failure, which may quote a misplaced argument.
@@ -111,7 +155,7 @@ fn start(
     args: &NodeArgs,
     dir: Option<PathBuf>,
     mount: &[String],
-    wish: AdoptionWish,
+    plan: &StartPlan,
     process: ProcessContext<'_>,
 ) -> CommandResult<()> {
     let StartSettings {
@@ -120,6 +164,13 @@ fn start(
         given,
         mut remembered,
     } = args.settings(dir, mount)?;
+    options.may_change_cell = plan.may_change_cell;
+    if !plan.flags.is_empty() {
+        options.started_with = process.args.to_vec();
+    }
+    if process.caller == CommandCaller::Remount {
+        options.join.clear();
+    }
     if let Ok(held) = std::env::var(CHECKS_SETTINGS) {
         restart::check_addresses(&options, &held)?;
         if let Some(files) = options.tls.as_ref().filter(|files| !files.is_self_signed) {
@@ -148,7 +199,7 @@ fn start(
     {
         refuse_ignored(&mut client, &given)?;
     }
-    if adds_to_running && use_running_node(args, &options, names_volume, wish)? {
+    if adds_to_running && use_running_node(args, &options, names_volume, &plan.adoption)? {
         return Ok(());
     }
     let mut folder = None;
@@ -159,7 +210,11 @@ fn start(
         }
         let dir = mount_point::prepare(dir)?;
         mount_point::check_state_stays_visible(&dir, &options.state)?;
-        folder = Some(AdoptingFolder::before_mount(&dir, &options.state, wish));
+        folder = Some(AdoptingFolder::before_mount(
+            &dir,
+            &options.state,
+            &plan.adoption,
+        ));
         options.dir = Some(dir);
     }
     if args.detached {
@@ -167,7 +222,7 @@ fn start(
     }
     if args.foreground {
         if ControlClient::try_connect(&options.state)?.is_some() {
-            return Err(state_in_use(options));
+            return Err(state_in_use(&options));
         }
         logging::start(&options)?;
         let screen = StartupScreen::for_foreground_node();
@@ -181,8 +236,6 @@ fn start(
         return run(options, readiness, process);
     }
 
-    let has_join = !options.join.is_empty();
-    let state = options.state.clone();
     if let Some(folder) = folder
         .as_mut()
         .filter(|_| !options.read_only && !options.mount.read_only)
@@ -190,7 +243,7 @@ fn start(
         folder.ask_before_first_mount();
     }
     if let Some(client) = ControlClient::try_connect(&options.state)? {
-        attach_to_running(client, options, names_volume, process)?;
+        attach_to_running(client, &options, names_volume, process)?;
     } else if let Err(failure) = spawn_background(&options, args, process) {
         // Another command may have started a node on the same state at the same moment.
         let rival = options
@@ -199,10 +252,13 @@ fn start(
             .and_then(|_| wait_for_node(&options.state));
         let mut rival = rival.ok_or(failure)?;
         refuse_ignored(&mut rival, &given)?;
-        attach_to_running(rival, options, names_volume, process)?;
+        attach_to_running(rival, &options, names_volume, process)?;
     }
-    if has_join && io::stdout().is_terminal() {
-        name_members(&state);
+    if !options.join.is_empty() && io::stdout().is_terminal() {
+        name_members(&options.state);
+    }
+    if let Some(dir) = options.dir.as_ref().filter(|_| plan.asks_for_volume) {
+        volume_plan::ask_after_first_mount(dir, &options)?;
     }
     folder.map_or(Ok(()), |folder| folder.after_mount())
 }
@@ -237,6 +293,7 @@ fn prepare_new_identity(args: &NodeArgs, options: &mut NodeOptions) -> CommandRe
         print_note("stopping the node, which runs with the old identity");
         umount::stop(&StateArgs {
             state: Some(options.state.clone()),
+            cell: None,
         })?;
     }
     Ok(())
@@ -259,15 +316,16 @@ fn use_running_node(
     args: &NodeArgs,
     options: &NodeOptions,
     names_volume: bool,
-    wish: AdoptionWish,
+    adoption: &AdoptionTerms,
 ) -> CommandResult<bool> {
     let mut has_joined = false;
     if !options.join.is_empty() {
-        let has_moved = lone_join::change_cell(options, args.joining.yes.clone())?;
+        let has_moved =
+            options.may_change_cell && lone_join::change_cell(options, args.joining.yes.clone())?;
         // With `join` only in the configuration file, mounting twice is still an error.
         has_joined = has_moved || reconnect_running_node(options)? && !args.joining.join.is_empty();
     }
-    if !has_joined && wish != AdoptionWish::Adopt {
+    if !has_joined && adoption.wish != AdoptionWish::Adopt {
         return Ok(false);
     }
     let Some(dir) = &options.dir else {
@@ -279,7 +337,7 @@ fn use_running_node(
     if !is_served(&options.state, &dir, volume)? {
         return Ok(false);
     }
-    AdoptingFolder::mounted(&dir, &options.state, wish).after_mount()?;
+    AdoptingFolder::mounted(&dir, &options.state, adoption).after_mount()?;
     Ok(true)
 }
 
@@ -336,16 +394,16 @@ fn is_served(state: &Path, dir: &Path, volume: Option<&VolumeName>) -> CommandRe
     Ok(mount.volume == name || client.call(&ListVolumesCommand)?.iter().any(is_meant))
 }
 
-fn state_in_use(options: NodeOptions) -> CommandError {
+fn state_in_use(options: &NodeOptions) -> CommandError {
     let pid = StateLock::holder(&options.state);
-    let dir = options.state;
+    let dir = options.state.clone();
     StateLockError::InUse { dir, pid }.into()
 }
 
 /// Asks the running node to mount an additional folder.
 fn attach_to_running(
     mut client: ControlClient,
-    options: NodeOptions,
+    options: &NodeOptions,
     names_volume: bool,
     process: ProcessContext<'_>,
 ) -> CommandResult<()> {
@@ -354,16 +412,35 @@ fn attach_to_running(
     };
     let ready = client.call(&AttachCommand {
         dir: dir.clone(),
-        volume: names_volume.then_some(options.volume),
+        volume: names_volume.then(|| options.volume.clone()),
         read_only: options.read_only,
         options: options.mount,
         level: options.mount.level,
     })?;
     mount_point::check_safeguards(&dir, options.mount)?;
-    if process.is_mount_helper {
+    report_ready(ready, &options.state, process.caller)
+}
+
+/// Prints the result of a start. Only a script gets a ticket, and only from an administrator of a cell without a name.
+fn report_ready(mut ready: ReadyInfo, state: &Path, caller: CommandCaller) -> CommandResult<()> {
+    if caller != CommandCaller::User {
         return Ok(());
     }
-    print_ready_info(&ready)
+    let mut opening = None;
+    if !io::stdout().is_terminal()
+        && let Ok(mut client) = ControlClient::connect(state)
+    {
+        // A node of an earlier release has sent its ticket unasked.
+        ready.join = ready.join.or_else(|| client.call(&MountTicketCommand).ok());
+        if ready.join.is_some() {
+            opening = describe_opening(&mut client, MemberRole::Admin).ok();
+        }
+    }
+    print_ready_info(&ready)?;
+    if let Some(opening) = opening {
+        print_note(format!("The line `join` is an invitation. {opening}"));
+    }
+    Ok(())
 }
 
 /// Converts a panic into an error with the exit code for bugs.
@@ -443,138 +520,4 @@ fn run_detached(
 /// A background node must not keep the file system of its starter's directory busy.
 fn leave_working_dir() -> CommandResult<()> {
     std::env::set_current_dir("/").map_err(|e| CommandError::failed(format!("/: {e}")))
-}
-
-/// Spawns the node as a child process and waits for readiness.
-fn spawn_background(
-    options: &NodeOptions,
-    args: &NodeArgs,
-    process: ProcessContext<'_>,
-) -> CommandResult<()> {
-    let log = log_file(&options.state)?;
-    let cannot = |e: io::Error| CommandError::failed(format!("the node cannot be started: {e}"));
-    let (mut watch, line) = StartupWatcher::pair().map_err(cannot)?;
-    let mut command = (process.respawn)(&child_args(process.args)).map_err(cannot)?;
-    // Pass secrets through the environment, because every local user can read arguments.
-    if let Some(token) = &options.token {
-        command.env("CELLFS_TOKEN", token);
-    }
-    if let Some(secret) = &args.joining.secret {
-        command.env("CELLFS_SECRET", secret);
-    }
-    if let Some(proxy) = &args.network.tcp_proxy {
-        command.env("CELLFS_TCP_PROXY", proxy);
-    }
-    if !options.join.is_empty() {
-        command.env("CELLFS_JOIN", options.join.join(","));
-    }
-    command.stdout(log.try_clone().map_err(cannot)?).stderr(log);
-    let mut child = command.stdin(line).spawn().map_err(cannot)?;
-    // The command holds the child's end of the socket, which would hide the child's exit.
-    drop(command);
-    let screen = StartupScreen::new();
-    while let Some(event) = watch.next_event().map_err(cannot)? {
-        if process.is_mount_helper && matches!(event, StartupEvent::Ready(_)) {
-            screen.clear();
-        } else {
-            screen.notify(&event);
-        }
-        match event {
-            StartupEvent::Ready(_) => return Ok(()),
-            StartupEvent::Failed(mut failure) => {
-                wait_for_exit(&mut child);
-                failure.hint.get_or_insert_with(|| log_hint(&options.state));
-                return Err(failure);
-            }
-            StartupEvent::Confirm { code } => {
-                watch.reply(screen.confirm_code(&code)).map_err(cannot)?;
-            }
-            _ => {}
-        }
-    }
-    Err(early_exit_error(&mut child).hint(log_hint(&options.state)))
-}
-
-/// Returns the child's arguments, without secrets, tokens and tickets.
-fn child_args(args: &[OsString]) -> Vec<OsString> {
-    const SECRET: [&str; 4] = ["--token", "--join", "--secret", "--tcp-proxy"];
-    let mut copy: Vec<OsString> = Vec::new();
-    let mut words = args.iter();
-    while let Some(word) = words.next() {
-        if word == "--" {
-            copy.push(word.clone());
-            copy.extend(words.cloned());
-            break;
-        }
-        let text = word.to_string_lossy();
-        match text.split_once('=') {
-            // The value is the next word.
-            None if SECRET.contains(&&*text) => _ = words.next(),
-            Some((flag, _)) if SECRET.contains(&flag) => {}
-            _ => copy.push(word.clone()),
-        }
-    }
-    copy.insert(copy.len().min(1), DETACHED.into());
-    copy
-}
-
-/// Builds the error for a node that exited without reporting an outcome.
-fn early_exit_error(child: &mut Child) -> CommandError {
-    let status = wait_for_exit(child);
-    let how = or_text(status, "it closed the startup socket");
-    let code = status.and_then(|status| status.code());
-    let code = code.and_then(|n| u8::try_from(n).ok()).filter(|n| *n != 0);
-    let code = code.map_or(CommandExitCode::Failed, CommandExitCode::from);
-    CommandError::new(code, format!("the node ended before it was ready ({how})"))
-}
-
-fn wait_for_exit(child: &mut Child) -> Option<ExitStatus> {
-    let begin = Instant::now();
-    while child.try_wait().ok()?.is_none() && begin.elapsed() < EXIT_TIMEOUT {
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    child.try_wait().ok()?
-}
-
-fn log_file(state: &Path) -> CommandResult<File> {
-    let cannot = |e: io::Error| {
-        CommandError::failed(format!("state {} cannot be used: {e}", state.display()))
-            .hint(container::state_hint())
-    };
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(state)
-        .map_err(cannot)?;
-    let path = state.join("log");
-    if std::fs::metadata(&path).is_ok_and(|m| m.len() > LOG_BYTES_MAX) {
-        std::fs::rename(&path, state.join("log.old")).map_err(cannot)?;
-    }
-    OpenOptions::new()
-        .append(true)
-        .create(true)
-        .mode(0o600)
-        .open(path)
-        .map_err(cannot)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn child_arguments_contain_no_secrets() {
-        let copy = |words: &str| {
-            let args: Vec<OsString> = words.split(' ').map(Into::into).collect();
-            let copy = child_args(&args);
-            let words: Vec<_> = copy.iter().filter_map(|w| w.to_str()).collect();
-            words.join(" ")
-        };
-        assert_eq!(
-            copy("mount --join T1 --join=T2 /mnt --token X --token=Y --name n"),
-            "mount --detached /mnt --name n"
-        );
-        assert_eq!(copy("mount -- --join"), "mount --detached -- --join");
-        assert_eq!(copy("serve"), "serve --detached");
-    }
 }

@@ -11,9 +11,8 @@ use cellfs_base::sync::lock;
 use cellfs_control::failure::CommandResult;
 use cellfs_control::readiness::{ReadyInfo, StartupEvent, StartupListener, SyncProgress};
 
-use super::output::{
-    CLEAR_LINE, Tone, confirm, or_text, print_line, print_note, print_raw, sanitize,
-};
+use super::cells::hints;
+use super::output::{CLEAR_LINE, Tone, confirm, or_text, print_line, print_note, print_raw};
 use super::paths::quoted;
 use super::service::has_systemd;
 
@@ -160,15 +159,20 @@ fn remove_secrets(ready: &ReadyInfo) -> ReadyInfo {
     }
 }
 
+fn find_volume(ready: &ReadyInfo) -> Option<&str> {
+    ready
+        .url
+        .as_deref()?
+        .rsplit('/')
+        .next()?
+        .strip_suffix(".git")
+}
+
 /// Returns the command with which another machine gets the same folder.
 fn describe_join(ready: &ReadyInfo) -> Option<String> {
     let dir = or_text(ready.dir.as_deref().map(quoted), "DIR");
-    let volume = ready
-        .url
-        .as_deref()
-        .and_then(|url| url.rsplit('/').next()?.strip_suffix(".git"));
     let flag = or_text(
-        volume
+        find_volume(ready)
             .filter(|name| *name != VOLUME)
             .map(|name| format!(" --volume {name}")),
         "",
@@ -179,38 +183,33 @@ fn describe_join(ready: &ReadyInfo) -> Option<String> {
     ))
 }
 
-/// Says on a terminal what has happened and what to do next. Scripts get labelled lines: the node id, the
+/// Says on a terminal what has happened and what to do next, without any secret. Scripts get labelled lines: the node id, the
 /// join command and, last, the git URL.
 pub(super) fn print_ready_info(ready: &ReadyInfo) -> CommandResult<()> {
-    let join = describe_join(ready);
     if !io::stdout().is_terminal() {
         print_line(format!("node {}", ready.node))?;
-        join.iter()
+        describe_join(ready)
+            .iter()
             .try_for_each(|ticket| print_raw(format!("join {ticket}")))?;
         return ready
             .url
             .iter()
             .try_for_each(|url| print_line(format!("git {url}")));
     }
-    match &ready.dir {
-        Some(dir) => Tone::Good.print("Mounted", &format!(" {}.", dir.display()))?,
-        None => Tone::Good.print("The node is running.", "")?,
+    match (&ready.dir, find_volume(ready)) {
+        (Some(dir), Some(volume)) => {
+            let rest = format!(" {}, which shows the volume {volume}.", dir.display());
+            Tone::Good.print("Mounted", &rest)?;
+        }
+        (Some(dir), None) => Tone::Good.print("Mounted", &format!(" {}.", dir.display()))?,
+        (None, _) => Tone::Good.print("The node is running.", "")?,
     }
-    if let Some(join) = join {
-        print_raw(format!(
-            "\nTo get the same folder on another machine, run there:\n  {join}"
-        ))?;
-    }
-    if let Some(url) = &ready.url {
-        print_raw(format!(
-            "\nTo clone it with git:\n  git clone {}",
-            sanitize(url)
-        ))?;
-    }
+    let mut steps = vec!["To invite another machine into this cell: cellfs invite"];
     if ready.dir.is_some() && has_systemd() {
-        print_raw("\nTo get the folder back after a reboot: cellfs service enable")?;
+        steps.push("To get the folder back after a reboot: cellfs service enable");
     }
-    print_raw("\nTo see how things stand: cellfs status, or cellfs web")
+    steps.push("To see how things stand: cellfs status, or cellfs web");
+    print_raw(format!("\n{}", hints::address(&steps.join("\n"))))
 }
 
 #[cfg(test)]

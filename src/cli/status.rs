@@ -22,8 +22,10 @@ use cellfs_services::health::summary::summarize;
 use cellfs_services::history::commands::ConflictsCommand;
 use cellfs_services::replication::reports::{PeerState, PeerStatus};
 use clap::Args;
+use serde_json::json;
 
 use super::args::OutputArgs;
+use super::cells::{hints, summary};
 use super::mirrors::print_mirrors;
 use super::order::print_ordering;
 use super::output::{
@@ -74,8 +76,13 @@ pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
     if args.jobs {
         return print_jobs(&client.call(&StatusCommand)?.jobs, args.show.json);
     }
+    let others = summary::list_others(&args.show.state.dir());
     if args.show.json {
-        return print_json(&client.call(&StatusCommand)?);
+        let mut value = json!(client.call(&StatusCommand)?);
+        if !others.is_empty() {
+            value["other_cells"] = json!(others);
+        }
+        return print_json(&value);
     }
 
     let overview = ask_for_overview(&mut client, VerdictAge::Recent)?;
@@ -100,7 +107,8 @@ pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
     if args.verbose {
         print_internals(status)?;
     }
-    print_tables(status, &VolumeNames::ask(&mut client), args.verbose)
+    print_tables(status, &VolumeNames::ask(&mut client), args.verbose)?;
+    summary::print_others(&others)
 }
 
 /// Returns the node's answer to whether all is up to date.
@@ -141,7 +149,7 @@ pub(super) fn describe_sole_copies(overview: &NodeOverview) -> Vec<String> {
 }
 
 fn print_fact(label: &str, text: impl Display) -> CommandResult<()> {
-    print_line(format!("{label}: {text}"))
+    print_line(hints::address(&format!("{label}: {text}")))
 }
 
 fn print_conflicts(client: &mut ControlClient, status: &NodeStatus) -> CommandResult<()> {
@@ -159,7 +167,8 @@ fn print_conflicts(client: &mut ControlClient, status: &NodeStatus) -> CommandRe
             Ok(0) => {}
             Ok(total) => {
                 let count = format_count(total, "conflict", "conflicts");
-                Tone::Notice.print(&count, &format!(" to resolve; see: cellfs conflicts{flag}"))?;
+                let rest = format!(" to resolve; see: cellfs conflicts{flag}");
+                Tone::Notice.print(&count, &hints::address(&rest))?;
             }
             Err(why) => warn(&format!("volume {name}: cannot count the conflicts: {why}"))?,
         }
@@ -168,7 +177,7 @@ fn print_conflicts(client: &mut ControlClient, status: &NodeStatus) -> CommandRe
 }
 
 fn warn(text: &str) -> CommandResult<()> {
-    Tone::Notice.print("Warning: ", text)
+    Tone::Notice.print("Warning: ", &hints::address(text))
 }
 
 fn print_problems(status: &NodeStatus) -> CommandResult<()> {
@@ -390,7 +399,7 @@ fn print_health(report: &HealthReport, json: bool) -> CommandResult<()> {
     } else {
         tone_of(report.status).print(color, "")?;
         for reason in &report.reasons {
-            tone_of(reason.status).print("  - ", &reason.message)?;
+            tone_of(reason.status).print("  - ", &hints::address(&reason.message))?;
         }
     }
     exit_with(report.status, "the node is")

@@ -13,6 +13,7 @@ use cellfs_services::volumes::reports::MountStatus;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
+use super::cells::folders::VisibleFolders;
 use super::paths::{lexical, quoted};
 
 #[derive(Debug, Args)]
@@ -33,7 +34,7 @@ pub(super) fn to_volume_path(path: &Path) -> CommandResult<VolumePath> {
 
 /// Makes a path absolute, and follows the symbolic links in its existing directories. Like the
 /// kernel, follows a link at the last name only if a slash comes after it.
-fn follow_directory_links(path: &Path) -> PathBuf {
+pub(super) fn follow_directory_links(path: &Path) -> PathBuf {
     let words = lexical(path);
     let names_directory = path.as_os_str().as_bytes().ends_with(b"/");
     let resolve = |dir: &Path| {
@@ -71,6 +72,34 @@ fn in_volume(
     Ok((None, to_volume_path(path)?))
 }
 
+/// Fails if a path lies in a folder that is none of `mounts`. The volume's path of that name would be another file.
+fn refuse_other_node(path: &Path, mounts: &[MountStatus]) -> CommandResult<()> {
+    let visible = VisibleFolders::read();
+    match visible.find_around(&follow_directory_links(path)) {
+        Some(folder) if !visible.is_among(folder, mounts) => {
+            let what = format!(
+                "{} is a folder of another node than the chosen one",
+                quoted(&folder.dir)
+            );
+            Err(CommandError::failed(what).hint(
+                "leave out --state, --cell and CELLFS_STATE, or add --volume NAME for a path from that volume's root",
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Fails unless a path lies in a folder of the node. It is for a command whose path only chooses the cell.
+pub(super) fn require_folder(client: &mut ControlClient, path: &Path) -> CommandResult<()> {
+    let mounts = client.call(&StatusCommand)?.mounts;
+    refuse_other_node(path, &mounts)?;
+    if in_volume(&lexical(path), &mounts).is_ok() {
+        return Ok(());
+    }
+    let what = format!("{} is in no mounted folder", quoted(&lexical(path)));
+    Err(CommandError::failed(what).hint("cellfs status lists the mounted folders"))
+}
+
 /// Resolves a command-line path. With `--volume`, a relative path starts at the volume's root.
 pub(super) fn resolve_path(
     client: &mut ControlClient,
@@ -81,7 +110,9 @@ pub(super) fn resolve_path(
     let (mounted, path) = if named.is_some() && path.is_relative() {
         (None, to_volume_path(path)?)
     } else {
-        in_volume(path, &client.call(&StatusCommand)?.mounts)?
+        let mounts = client.call(&StatusCommand)?.mounts;
+        refuse_other_node(path, &mounts)?;
+        in_volume(path, &mounts)?
     };
     let volume = mounted.or(named);
     Ok(PathRequest { volume, path })
@@ -95,6 +126,9 @@ pub(super) fn resolve_in_folder(
     volume: &VolumeArgs,
 ) -> CommandResult<Option<PathRequest>> {
     let mounts = client.call(&StatusCommand)?.mounts;
+    if path.is_absolute() {
+        refuse_other_node(path, &mounts)?;
+    }
     let Ok((Some(mounted), found)) = in_volume(path, &mounts) else {
         return Ok(None);
     };
@@ -116,7 +150,10 @@ pub(super) fn select_volume(
     client: &mut ControlClient,
     volume: &VolumeArgs,
 ) -> CommandResult<Option<VolumeName>> {
-    Ok(resolve_path(client, Path::new("."), volume)?.volume)
+    if let Some(named) = volume.name()? {
+        return Ok(Some(named));
+    }
+    Ok(in_volume(Path::new("."), &client.call(&StatusCommand)?.mounts)?.0)
 }
 
 /// Like [`resolve_path`], for a command that changes or removes content. Refuses a relative path

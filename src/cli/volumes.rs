@@ -110,7 +110,7 @@ pub(super) struct NewVolumeArgs {
     /// The nodes that store the volume: names, ids and tag:TAG, or all [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     nodes: Vec<String>,
-    /// Do not let other nodes mount the volume
+    /// Refuse new mounts of the volume on other nodes. Every member can still read it; for other people, use --cell
     #[arg(long, requires = "nodes")]
     private: bool,
     /// Make photos, sound and video large files, so that a node can keep only some of them

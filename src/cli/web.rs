@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use cellfs_base::durable;
@@ -16,9 +16,13 @@ use maud::{DOCTYPE, html};
 
 use super::args::{OutputArgs, StateArgs};
 use super::output::{print_json, print_line, print_note};
+use super::volume_paths::require_folder;
 
 #[derive(Debug, Args)]
 pub(super) struct WebArgs {
+    /// A folder of the cell whose page to open
+    #[arg(value_name = "FOLDER")]
+    path: Option<PathBuf>,
     /// Only print the link, and open no browser
     #[arg(long)]
     print: bool,
@@ -30,6 +34,9 @@ pub(super) struct WebArgs {
 }
 
 pub(super) fn run(args: &WebArgs) -> CommandResult<()> {
+    if let Some(path) = &args.path {
+        require_folder(&mut args.show.connect()?, path)?;
+    }
     let host = args.host.clone();
     let link = args.show.call(&WebLinkCommand { host })?;
     let reach = warn_if_refused(&args.show.state, args.host.clone());

@@ -78,7 +78,7 @@ pub use self::joining::nodeinfo::{NodeInfo, fetch_node_info};
 pub use self::joining::ticket::{InviteTicket, InviteToken, NodeAddr};
 pub use self::joining::ticket_list::{TicketInfo, TicketState};
 pub use self::links::hello::PROTOCOL_VERSION;
-pub use self::membership::cell::CellMembership;
+pub use self::membership::cell::{CellMembership, StoredMembership};
 pub use self::membership::clones::ClonedIdentity;
 pub use self::membership::key::{NodeKey, verify};
 pub use self::membership::members::{MemberInfo, MemberState, PeerPath};

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use cellfs_base::access::AccessGrant;
 use cellfs_base::id::VolumeName;
@@ -24,23 +23,16 @@ use super::NodeInner;
 use super::lone_join::change_cell;
 use super::restart::ending_error;
 
-/// Lifetime of the ticket printed when a folder is mounted.
-const DAY: Duration = Duration::from_secs(24 * 3600);
-
 /// Serves HTTP pages and incoming bulk connections for the node.
 #[derive(Debug, Clone)]
 pub(super) struct NodeHandlers(pub(super) Arc<NodeInner>);
 
 impl NodeInner {
     /// Collects the details printed when a folder is mounted.
-    pub(super) async fn ready_info(&self, dir: Option<PathBuf>, volume: &VolumeName) -> ReadyInfo {
-        let ticket = match self.cell.members.peers() {
-            Some(p) => p.default_invite(DAY, DAY / 2).await.ok(),
-            None => None,
-        };
+    pub(super) fn ready_info(&self, dir: Option<PathBuf>, volume: &VolumeName) -> ReadyInfo {
         ReadyInfo {
             node: self.cell.members.id().to_string(),
-            join: ticket.map(|t| t.to_string()),
+            join: None,
             url: self.cell.tokens.read_url(volume, None).ok(),
             dir,
         }
@@ -114,7 +106,7 @@ impl NodeInner {
         options.level = command.level;
         self.blocking(move |n| n.mount(&dir, &name, options))
             .await?;
-        Ok(self.ready_info(Some(command.dir), &volume).await)
+        Ok(self.ready_info(Some(command.dir), &volume))
     }
 }
 

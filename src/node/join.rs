@@ -11,8 +11,7 @@ use cellfs_base::cell_secret::CellSecret;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
-use cellfs_base::tasks;
-use cellfs_base::timeouts;
+use cellfs_base::{named_cells, tasks, timeouts};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::ReadinessReporter;
 use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig, PeerRefusal, PeersError};
@@ -40,7 +39,7 @@ pub(super) enum MembershipOrigin {
 /// The key of a secret, and the cell that the secret is for.
 pub(super) struct SecretKey {
     pub(super) cell: NodeId,
-    key: NodeKey,
+    pub(super) key: NodeKey,
 }
 
 impl SecretKey {
@@ -52,6 +51,11 @@ impl SecretKey {
         };
         Self { cell, key }
     }
+
+    /// Whether the secret is the cell's own key, whose holder admits itself.
+    pub(super) fn is_chosen(&self) -> bool {
+        self.cell == self.key.node()
+    }
 }
 
 /// Loads, joins or founds the cell.
@@ -60,7 +64,7 @@ pub(super) async fn load_or_join_cell(
     config: &PeerConfig,
     readiness: &ReadinessReporter,
 ) -> CommandResult<(CellMembership, MembershipOrigin)> {
-    let secret = options.secret.as_ref().map(SecretKey::derive);
+    let mut secret = options.secret.as_ref().map(SecretKey::derive);
     if let Some(cell) = lone_join::switch_to_staged(config, readiness)? {
         return Ok((cell, MembershipOrigin::Joined));
     }
@@ -86,14 +90,14 @@ pub(super) async fn load_or_join_cell(
                  files to the other cell, remove {state}/cell"
             )));
         }
-        (
-            Some(secret),
-            Err(
-                PeersError::NoCell
-                | PeersError::CellEnded(_)
-                | PeersError::Refused(PeerRefusal::Left),
-            ),
-        ) if secret.cell == secret.key.node() => {
+        // The command line of a machine that was given away must not bring it back.
+        (Some(_), Err(PeersError::CellEnded(_) | PeersError::Refused(PeerRefusal::Left))) => {
+            if JoinTarget::list_tickets(options).is_empty() {
+                return Err(refuse_secret_after_leaving());
+            }
+            secret = None;
+        }
+        (Some(secret), Err(PeersError::NoCell)) if secret.is_chosen() => {
             let cell = CellMembership::admit_self(config, &secret.key)?;
             return Ok((cell, MembershipOrigin::SelfAdmitted));
         }
@@ -134,6 +138,12 @@ pub(super) async fn load_or_join_cell(
         join_with_retries(&targets, secret.as_ref(), options, config, readiness).await?,
         MembershipOrigin::Joined,
     ))
+}
+
+fn refuse_secret_after_leaving() -> CommandError {
+    CommandError::refused("this node has left the cell, so the secret does not admit it again").hint(
+        "to come back, add --new-identity and --join HOST once, or join with a ticket of `cellfs invite`",
+    )
 }
 
 /// Asks the targets for admission, and stores the membership in the state directory of `config`.
@@ -187,7 +197,13 @@ pub(super) async fn join_with_retries(
                 }
             };
             match outcome {
-                Ok(cell) => return Ok(cell),
+                Ok(cell) => {
+                    let tickets = JoinTarget::list_tickets(options);
+                    if tickets.iter().any(|ticket| ticket.is_of_named_cell) {
+                        named_cells::mark_as_named(&config.state_dir)?;
+                    }
+                    return Ok(cell);
+                }
                 Err(error) if error.is_temporary() => silent.push(error.to_string()),
                 Err(error @ PeersError::Refused(PeerRefusal::IssuerUnreachable))
                     if started.elapsed() + 2 * RETRY_PAUSE < options.join_timeout

@@ -7,7 +7,6 @@
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::config::NodeOptions;
@@ -21,7 +20,7 @@ use cellfs_control::table::ProgressSender;
 use cellfs_network::peers::{CellMembership, PeerConfig, fetch_node_info};
 use cellfs_services::lifecycle::{ChangeCellCommand, ChangeCellOutcome, FORMER_CELL_NOTE};
 use cellfs_services::members::join_target::JoinTarget;
-use cellfs_volume::recovery::offline::OfflineVolume;
+use cellfs_services::members::standing::list_used_volumes;
 
 use super::NodeInner;
 use super::join::join_with_retries;
@@ -29,8 +28,6 @@ use super::start::peer_config;
 
 /// Takes the place of the state directory during the join.
 pub(super) const STAGING_DIR: &str = "joining";
-/// The length of an index of large files and objects that has no entry.
-const INDEX_MAGIC_BYTES: u64 = 8;
 
 /// Returns whether `targets` certainly lead to another cell than `cell`, whose only member this node is.
 async fn leads_elsewhere(targets: &[JoinTarget], cell: NodeId, config: &PeerConfig) -> bool {
@@ -59,8 +56,11 @@ pub(super) async fn stage_membership(
     readiness: &ReadinessReporter,
 ) -> CommandResult<bool> {
     let (targets, _reported_later) = JoinTarget::parse_all(&options.join);
+    let tickets = JoinTarget::list_tickets(options);
     // A secret and a checkout are both bound to one cell.
-    if options.secret.is_some()
+    if !options.may_change_cell
+        || tickets.iter().any(|ticket| ticket.is_of_named_cell)
+        || options.secret.is_some()
         || options.checkout.is_some()
         || !leads_elsewhere(&targets, cell, config).await
     {
@@ -90,7 +90,7 @@ pub(super) fn drop_unused_cell(wanted: NodeId, config: &PeerConfig) -> io::Resul
     let loaded = CellMembership::load(&config.key, state);
     let is_unused = loaded.is_ok_and(|cell| cell.id() != wanted && cell.is_alone())
         && !cellfs_control::restart::takes_over()
-        && !has_content(state);
+        && list_used_volumes(state).is_empty();
     if !is_unused {
         return Ok(());
     }
@@ -100,25 +100,6 @@ pub(super) fn drop_unused_cell(wanted: NodeId, config: &PeerConfig) -> io::Resul
     durable::create_dirs_with_mode(&staging, 0o700)?;
     fs::rename(state.join("cell"), staging.join("former"))?;
     discard_staged(config)
-}
-
-/// Returns whether a stopped node has, or may have, files or objects.
-fn has_content(state: &Path) -> bool {
-    let has_files = |dir: PathBuf| {
-        let volume = OfflineVolume::read(&dir, dir.clone(), true);
-        !volume.is_ok_and(|volume| volume.view.heads.is_empty() && volume.damage.is_empty())
-            || dir
-                .join("lfs/heads")
-                .metadata()
-                .is_ok_and(|file| file.len() > INDEX_MAGIC_BYTES)
-    };
-    let entries = fs::read_dir(state.join("volumes"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let mut volumes =
-        entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
-    volumes.any(|entry| has_files(entry.path()))
 }
 
 pub(super) fn discard_staged(config: &PeerConfig) -> io::Result<()> {
@@ -199,6 +180,7 @@ pub(super) async fn change_cell(
         join: command.join,
         token: command.token,
         join_timeout: command.timeout,
+        may_change_cell: true,
         ..NodeOptions::clone(&node.cell.options)
     };
     let config = peer_config(&options, &members.key);

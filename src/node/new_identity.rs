@@ -10,7 +10,7 @@ use cellfs_base::durable;
 use cellfs_base::io_error::if_present;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::ReadinessReporter;
-use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig};
+use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig, PeerRefusal, PeersError};
 use cellfs_services::members::identity_mark;
 use cellfs_services::members::join_target::JoinTarget;
 
@@ -31,7 +31,7 @@ pub(super) async fn replace_key(
     }
 
     let state = &options.state;
-    let former = NodeKey::load_or_create(&state.join(KEY_FILE))?.node();
+    let former_key = NodeKey::load_or_create(&state.join(KEY_FILE))?;
     let staging = state.join(STAGING_DIR);
     if_present(fs::remove_dir_all(&staging))?;
     durable::create_dirs_with_mode(&staging, 0o700)?;
@@ -56,6 +56,15 @@ pub(super) async fn replace_key(
         );
         Err(CommandError::failed(what)
             .hint("make the ticket on a member of this node's cell: cellfs invite"))
+    } else if let Some(secret) = secret.as_ref().filter(|secret| secret.is_chosen())
+        && JoinTarget::list_tickets(options).is_empty()
+        && matches!(
+            CellMembership::load(&former_key, state),
+            Err(PeersError::CellEnded(_) | PeersError::Refused(PeerRefusal::Left))
+        )
+    {
+        // A node that has left comes back as a new one would, because no member admits by a chosen secret.
+        CellMembership::admit_self(&staged, &secret.key).map_err(CommandError::from)
     } else {
         join_with_retries(&targets, secret.as_ref(), options, &staged, readiness).await
     };
@@ -77,7 +86,7 @@ pub(super) async fn replace_key(
     readiness.note(format!(
         "this node has joined with the new identity {}, and has kept its files. Unless another machine has the old \
          identity, forget that one: cellfs node forget {}",
-        key.node().short(), former.short()
+        key.node().short(), former_key.node().short()
     ));
     Ok(key)
 }

@@ -417,7 +417,11 @@ impl NodeInner {
             let done = volume
                 .and_then(|v| FuseMount::take_over(v, id, &handed, device, covered, read_only));
             match done {
-                Ok(m) => self.folders.insert(m),
+                Ok(m) => {
+                    // An earlier release has remembered no folder.
+                    self.remember_folder(m.dir(), m.volume().name(), handed.options);
+                    self.folders.insert(m);
+                }
                 Err(e) => {
                     tracing::error!(dir = %handed.dir.display(), error = %e.what, "cannot take over a mount");
                 }

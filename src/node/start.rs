@@ -130,6 +130,7 @@ async fn serve(
     let mut config = peer_config(&options, &key);
     config.is_paused = cellfs_services::replication::traffic::was_paused(&options.state);
     let (cell, mut origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
+    config.is_named_cell = cellfs_base::named_cells::is_named(&options.state);
     let mut renamed = list_renamed_volumes(&options.state);
     renamed.retain(|_| origin != MembershipOrigin::Joined);
     if claim_restored_copy(&options.state)? && origin != MembershipOrigin::Joined {
@@ -406,7 +407,7 @@ async fn start_services(
     let name = &node.cell.options.name;
     let listen = node.cell.options.listen;
     tracing::info!(name, %listen, version = env!("CARGO_PKG_VERSION"), "the node has started");
-    readiness.ready(node.ready_info(dir, &volume).await);
+    readiness.ready(node.ready_info(dir, &volume));
     Ok(())
 }
 
@@ -492,10 +493,12 @@ async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &Read
             .get(volume)
             .is_some_and(|v| !v.view().heads.is_empty());
         let behind = node.replicas.replication.behind(volume);
-        if behind == 0 && (shown || began.elapsed() > FIRST_HEAD_TIMEOUT) {
+        // The next command may list the volumes, to choose among them.
+        let knows_volumes = !node.replicas.replication.lacks_gossiped_volume();
+        if behind == 0 && (shown && knows_volumes || began.elapsed() > FIRST_HEAD_TIMEOUT) {
             return;
         }
-        if behind == 0 && !has_asked && node.cell.members.has_connected_peers() {
+        if behind == 0 && knows_volumes && !has_asked && node.cell.members.has_connected_peers() {
             has_asked = true;
             if node.replicas.levels.is_empty_everywhere(volume).await {
                 return;

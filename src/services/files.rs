@@ -31,7 +31,6 @@ mod operation;
 mod ordered;
 mod path_length;
 mod paths;
-mod present;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -62,11 +61,10 @@ use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::cid::Cid;
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::id::VolumeName;
-use cellfs_base::listing::ListingQuery;
 use cellfs_base::path::VolumePath;
 use cellfs_base::thresholds::Thresholds;
 use cellfs_control::failure::CommandError;
-use cellfs_volume::fs::by_path::PathStatus;
+use cellfs_volume::fs::by_path::{PathStatus, names_past};
 
 use crate::levels::reports::LocateReport;
 
@@ -140,7 +138,12 @@ impl Files {
         paths: impl IntoIterator<Item = &'a VolumePath>,
     ) -> FilesResult<AccessGrant> {
         let grant = self.authorize(credentials, rights)?;
-        let is_permitted = |path| grant.covers(volume, path) && !present::is_withheld(&grant, path);
+        let is_past = |path| {
+            grant
+                .depth_of_present()
+                .is_some_and(|depth| names_past(path, depth))
+        };
+        let is_permitted = |path| grant.covers(volume, path) && !is_past(path);
         if paths.into_iter().all(is_permitted) {
             Ok(grant)
         } else {
@@ -217,9 +220,8 @@ impl Files {
         let grant = self.admit_read(call, subject).await?;
         match self.find_leader(call, &grant, &[subject], None).await? {
             Some(mut leader) => {
-                leader
-                    .ask(call, ForwardedOperation::Stat(path, at), &[])
-                    .await
+                let operation = ForwardedOperation::Stat(path, at).within(&grant);
+                leader.ask(call, operation, &[]).await
             }
             None => {
                 self.prepare_to_lead(&call.volume, call.demand, subject)
@@ -239,41 +241,15 @@ impl Files {
             self.check_history(&call.credentials)?;
         }
         let grant = self.admit_read(call, target.subject()).await?;
-        match target {
-            ReadTarget::Path { path, page, .. } if grant.terms.present_only => {
-                Box::pin(self.read_present(call, &grant, path, page)).await
-            }
-            _ => self.read_admitted(call, &grant, target).await,
-        }
-    }
-
-    /// Reads for a token that shows only the present.
-    async fn read_present(
-        &self,
-        call: &mut FilesCall,
-        grant: &AccessGrant,
-        path: VolumePath,
-        mut query: ListingQuery,
-    ) -> FilesResult<PathContents> {
-        loop {
-            let target = ReadTarget::Path {
-                path: path.clone(),
-                at: None,
-                page: query.clone(),
-            };
-            let mut contents = self.read_admitted(call, grant, target).await?;
-            let next = match &mut contents {
-                PathContents::File { version, .. } => {
-                    *version = None;
-                    None
-                }
-                PathContents::Directory(page) => present::filter_page(page),
-            };
-            match next {
-                Some(after) => query.after = after,
-                None => return Ok(contents),
+        let mut contents = self.read_admitted(call, &grant, target).await?;
+        if grant.terms.present_only {
+            // The next request would ask for this version, which is the past by then.
+            match &mut contents {
+                PathContents::File { version, .. } => *version = None,
+                PathContents::Directory(page) => page.version = None,
             }
         }
+        Ok(contents)
     }
 
     /// Step 7 of a read, and the read itself.
@@ -285,7 +261,7 @@ impl Files {
     ) -> FilesResult<PathContents> {
         let subject = target.subject();
         match self.find_leader(call, grant, &[subject], None).await? {
-            Some(leader) => Box::pin(leader.read(call, target)).await,
+            Some(leader) => Box::pin(leader.read(call, grant, target)).await,
             None => {
                 self.prepare_to_lead(&call.volume, call.demand, subject)
                     .await?;

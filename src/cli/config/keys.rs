@@ -58,6 +58,14 @@ impl SettingKey {
     }
 
     /// See [`is_secret`].
+    /// Returns whether a command line or its environment has the flag.
+    pub(in crate::cli) fn is_given(&self, matches: &clap::ArgMatches) -> bool {
+        matches!(
+            matches.try_get_raw(self.flag.get_id().as_str()),
+            Ok(Some(_))
+        )
+    }
+
     pub(in crate::cli) fn is_secret(&self) -> bool {
         is_secret(self.name)
     }

@@ -19,6 +19,9 @@ use super::keys::SettingKey;
 use super::stored::{StoredSettings, read_table};
 use crate::cli::configuration::NodeArgs;
 
+/// The settings that only a node's first start needs.
+const JOINING_KEYS: [&str; 5] = ["state", "join", "join-timeout", "token", "discover"];
+
 const FILE_NAME: &str = "last-start";
 const FILE_FORMAT: StateFormat = StateFormat::new(format::LAST_START);
 
@@ -181,6 +184,19 @@ impl LastStart {
     pub(in crate::cli) fn read_if_running(state: &Path) -> Option<Self> {
         Self::read(state).filter(|start| {
             StateLock::is_held(state) && StateLock::holder(state).is_none_or(|pid| pid == start.pid)
+        })
+    }
+
+    /// Lists the flags and variables that a later start needs to run in the same way.
+    pub(in crate::cli) fn list_lasting_settings(
+        &self,
+    ) -> impl Iterator<Item = (&str, &SettingValue)> {
+        let all = self
+            .settings
+            .iter()
+            .map(|(name, setting)| (name.as_str(), setting));
+        all.filter(|(name, setting)| {
+            setting.origin < SettingOrigin::File && !JOINING_KEYS.contains(name)
         })
     }
 

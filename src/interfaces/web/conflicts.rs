@@ -161,7 +161,7 @@ async fn card(
     let versions = versions_of(conflict);
     let title = html! {
         header {
-            h2.path { @if names_volume { (badge("gray", &place.request.volume_name(&place.volume))) } (name(conflict.path.as_bytes())) }
+            h2.path { @if names_volume { (badge("gray", &place.request.folder_name(&place.volume))) } (name(conflict.path.as_bytes())) }
             span.muted { (format_count(versions.len() as u64, "version", "versions")) }
         }
     };

@@ -231,7 +231,7 @@ fn account(request: &PageRequest) -> Markup {
     html! {
         div.account {
             span.who {
-                small { (rights) }
+                small { (rights) @if let Some(cell) = request.cell_name() { ", in the cell " (name(cell)) } }
                 strong { (name(&request.grant.name)) }
             }
             form method="post" action="sign-out" { button.small { "Sign out" } }
@@ -284,5 +284,9 @@ pub(super) fn full_page(
             }
         }
     };
-    document(StatusCode::OK, &view.title, &body)
+    let title = match request.cell_name() {
+        Some(cell) => format!("{} · {cell}", view.title),
+        None => view.title.clone(),
+    };
+    document(StatusCode::OK, &title, &body)
 }

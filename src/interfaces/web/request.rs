@@ -1,5 +1,6 @@
 //! A request of a browser that has signed in: its parameters, its rights, and its ways to the node.
 
+use std::ffi::OsStr;
 use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -8,7 +9,9 @@ use std::time::Duration;
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::id::VolumeName;
+use cellfs_base::known_folders::KnownFolders;
 use cellfs_base::listing::{EntryDescription, ListingQuery};
+use cellfs_base::named_cells;
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_control::Command;
@@ -147,6 +150,41 @@ impl PageRequest {
         self.gateway.files.volume_name(id).into()
     }
 
+    /// Returns the name of the directory in which this machine shows a volume, or else the volume's name. Only the
+    /// machine's owner gets to know its directories.
+    pub(super) fn folder_name(&self, id: &VolumeName) -> String {
+        let known = KnownFolders::of(&self.gateway.options.state);
+        let folders = if self.is_owner() {
+            known.read().unwrap_or_default()
+        } else {
+            Vec::new()
+        };
+        let (own, others): (Vec<_>, Vec<_>) =
+            folders.iter().partition(|folder| folder.volume == *id);
+        let last = own.into_iter().max_by_key(|folder| folder.mounted_ms);
+        let is_unique = |name: &&OsStr| {
+            others
+                .iter()
+                .all(|other| other.dir().file_name() != Some(name))
+        };
+        match last
+            .and_then(|folder| folder.dir().file_name())
+            .filter(is_unique)
+        {
+            Some(name) => name.to_string_lossy().into_owned(),
+            None => self.volume_name(id),
+        }
+    }
+
+    pub(super) fn is_in_named_cell(&self) -> bool {
+        named_cells::is_named(&self.gateway.options.state)
+    }
+
+    /// Returns the name that this machine has given to the cell, if the page may show one.
+    pub(super) fn cell_name(&self) -> Option<&str> {
+        named_cells::name_of(&self.gateway.options.state).filter(|_| self.is_owner())
+    }
+
     /// Returns the place that the request is about, if the session may see it. Without a path, that
     /// is the topmost place that the session may see.
     pub(super) fn place(&self) -> PageResult<VolumePlace<'_>> {
@@ -205,11 +243,11 @@ impl VolumePlace<'_> {
         self.with_path(VolumePath::from_names(&names))
     }
 
-    /// Returns the last part of the path, or the volume's name for the root.
+    /// Returns the last part of the path, or the folder's name for the root.
     pub(super) fn name(&self) -> Vec<u8> {
         let last = self.path.as_bytes().rsplit(|byte| *byte == b'/').next();
         last.filter(|name| !name.is_empty()).map_or_else(
-            || self.request.volume_name(&self.volume).into(),
+            || self.request.folder_name(&self.volume).into(),
             <[u8]>::to_vec,
         )
     }

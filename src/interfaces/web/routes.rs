@@ -128,7 +128,7 @@ async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
     }
     match page {
         "cell" => machines::show(request).await,
-        "admit" => machines::ask_admit(request),
+        "admit" => machines::ask_admit(request).await,
         "share" => share::ask(&request.place()?).await,
         "tokens" => tokens::show(request).await,
         "revoke" => tokens::ask_revoke(request),

@@ -120,11 +120,11 @@ pub(super) fn volume_choice(request: &PageRequest, page: &'static str) -> PageRe
     let current = &request.volume()?;
     Ok(html! {
         @if all.iter().any(|volume| volume != current) {
-            nav.volumes aria-label="Volumes" {
-                span.muted { "Volume" }
+            nav.volumes aria-label="Folders" {
+                span.muted { "Folder" }
                 @for volume in all {
                     a href=(PageAddress::new(page).with("volume", volume.as_str()))
-                        aria-current=[(volume == current).then_some("true")] { (request.volume_name(volume)) }
+                        aria-current=[(volume == current).then_some("true")] { (name(request.folder_name(volume))) }
                 }
             }
         }

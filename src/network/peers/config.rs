@@ -32,6 +32,8 @@ pub struct PeerConfig {
     pub rate_limits: RateLimits,
     /// Whether the node starts without links.
     pub is_paused: bool,
+    /// Whether the node is that of a named cell, which marks its tickets and takes no pairing code.
+    pub is_named_cell: bool,
     /// How long a dial of a join waits for an answer.
     pub join_dial_timeout: Duration,
     /// How members find and reach the node. The addresses must have ports.
@@ -72,6 +74,7 @@ impl PeerConfig {
             gossip_interval: Duration::from_millis(500),
             rate_limits: RateLimits::default(),
             is_paused: false,
+            is_named_cell: false,
             join_dial_timeout: timeouts::DIAL,
             reach: ReachOptions::default(),
             refuses_first_release: Arc::default(),

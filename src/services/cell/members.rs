@@ -11,6 +11,7 @@ pub mod known_acts;
 mod reconnect;
 pub mod secret;
 mod seek;
+pub mod standing;
 pub mod state_keys;
 #[cfg(test)]
 mod tests;
@@ -25,8 +26,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use cellfs_base::config::NodeOptions;
-use cellfs_base::disk_space;
 use cellfs_base::id::NodeId;
+use cellfs_base::{disk_space, named_cells};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::{MemberInfo, MemberState, NodeKey, PeerNetwork, PeersError};
 use cellfs_network::request::{PeerRequest, RequestError};
@@ -225,6 +226,17 @@ impl MemberService {
     pub fn require_administrator(&self) -> CommandResult<()> {
         self.require_writer()?;
         Ok(self.require_peers()?.require_administrator()?)
+    }
+
+    /// Fails on the node of a named cell, for a way in that is no ticket.
+    pub(crate) fn refuse_if_named(&self) -> CommandResult<()> {
+        if !named_cells::is_named(&self.options.state) {
+            return Ok(());
+        }
+        Err(
+            CommandError::refused("a named cell admits machines only by ticket")
+                .hint("`cellfs invite` prints one"),
+        )
     }
 
     /// Fails on a writer. It is for changes that the other members cannot tell from ordinary writes.

@@ -125,7 +125,11 @@ impl TokenService {
         let own = |rights| AccessGrant::unscoped(&self.options.name, rights);
         let mut grant = match self.secrets.hashes {
             [read, _] if read == hash => own(AccessRights::Read),
-            [_, write] if write == hash => own(AccessRights::Admin),
+            // The token of a node has no more rights than that node.
+            [_, write] if write == hash => match self.members.refuse_if_writer() {
+                Ok(()) => own(AccessRights::Admin),
+                Err(_) => own(AccessRights::Write),
+            },
             _ => match self.verify_credential(token) {
                 Some(fingerprint) => self.authorize_key(fingerprint)?,
                 None => self.authorize_named(&hash)?,

@@ -3,6 +3,7 @@
 //! Invariant: a volume is opened at most once. No other lock is taken under the lock of the failures.
 //! Threads: any, but opening blocks.
 
+pub mod admission;
 mod attribute_warnings;
 pub mod commands;
 pub mod content_disk;
@@ -486,7 +487,7 @@ impl VolumeService {
             return Ok(());
         }
         let names = self.roles.host_names(volume).unwrap_or_default().join(", ");
-        Err(CommandError::refused(format!("volume {volume} is private to these nodes: {names}"))
+        Err(CommandError::refused(format!("volume {volume} may be mounted only on these nodes: {names}"))
             .hint(format!("use one of them, or repeat without --private: cellfs volume create {volume} --nodes LIST")))
     }
 }

@@ -3,7 +3,8 @@
 //! A link has the rights to read, so every other write refuses it. An upload that passes the checks
 //! here takes the usual steps of a write, with rights that are lent for that one change.
 //!
-//! Invariants: no answer depends on a file that the link does not show. The uploads that a node is
+//! Invariants: no answer depends on a file that the link does not show, unless the upload would change that file's
+//! meaning. The uploads that a node is
 //! receiving, and those that it has counted, together fit the link's size.
 
 use std::collections::HashMap;
@@ -13,12 +14,14 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::id::VolumeName;
+use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::sync::lock;
 use cellfs_control::failure::CommandError;
+use cellfs_model::merge::databases::{database_name, sidecar_names};
 use cellfs_volume::fs::by_path::{
-    PathChange, PathEdit, PathRefusal, PathVisibility, WriteAttributes,
+    PathChange, PathEdit, PathError, PathRefusal, PathVisibility, WriteAttributes,
 };
 use futures::future::BoxFuture;
 
@@ -31,6 +34,10 @@ use super::{
 
 /// The least that a file or a directory counts, so that empty ones cannot fill the disk.
 const ENTRY_BYTES: u64 = 1024;
+
+/// The endings that DuckDB, LMDB and programs with lock files add to the name of a file. SQLite has its own.
+const OTHER_SIDECAR_SUFFIXES: [&[u8]; 3] = [b".wal", b"-lock", b".lock"];
+const CHANGES_MEANING: &str = "a link takes no name that programs read as a part of another file, such as the log of a database";
 
 /// What a guest adds.
 pub enum GuestEntry<'a> {
@@ -151,11 +158,16 @@ impl GuestUploads {
             return Err(refuse("a link takes no name that begins with a dot"));
         }
 
+        if names[depth..].iter().any(is_reserved_by_programs) {
+            return Err(refuse(CHANGES_MEANING));
+        }
+
         let volume = self.store.volume(volume)?;
         let path = path.clone();
         let shared = grant.path.clone();
         let check = move |store: &FilesStore| {
             let reader = store.open_reader(&volume, &path, None, PathVisibility::Clone)?;
+            let reader = reader.with_present_below(Some(depth));
             // An upload must not bring back a directory that its owner has moved or deleted.
             reader.require(&shared)?;
             if reader.hides_file_or_directory(&path)? {
@@ -172,10 +184,43 @@ impl GuestUploads {
             {
                 present += 1;
             }
+            // Only the first new name has neighbours that the guest has not made.
+            for partner in list_partners(&names[present]) {
+                let partner = VolumePath::from_names(&[&names[..present], &[partner]].concat());
+                if reader
+                    .snapshot
+                    .find(&partner)
+                    .map_err(PathError::from)?
+                    .is_some()
+                {
+                    return Err(refuse(CHANGES_MEANING));
+                }
+            }
             Ok((names.len() - present - 1) as u64)
         };
         self.store.on_disk(check).await
     }
+}
+
+/// Returns whether programs would obey a file of this name, whatever the directory has now. With `HEAD`, git takes the
+/// directory for a repository. A database that comes later would take the log that waits for it.
+fn is_reserved_by_programs(name: &EntryName) -> bool {
+    let has_extension = |owner: EntryName| owner.as_bytes().contains(&b'.');
+    name.as_bytes() == b"HEAD" || find_owner(name).is_some_and(has_extension)
+}
+
+/// Returns the name of the file whose log or lock has this name.
+fn find_owner(name: &EntryName) -> Option<EntryName> {
+    let stem = || {
+        let mut suffixes = OTHER_SIDECAR_SUFFIXES.iter();
+        suffixes.find_map(|suffix| name.as_bytes().strip_suffix(*suffix))
+    };
+    database_name(name).or_else(|| EntryName::new(stem()?).ok())
+}
+
+/// Lists the names whose files would change their meaning beside a new file of this name.
+fn list_partners(name: &EntryName) -> impl Iterator<Item = EntryName> {
+    find_owner(name).into_iter().chain(sidecar_names(name))
 }
 
 /// Returns a change that fails if the name is taken.

@@ -26,6 +26,7 @@ pub(super) struct HotFileKey {
     pub(super) volume: VolumeName,
     pub(super) path: VolumePath,
     pub(super) visibility: PathVisibility,
+    pub(super) present_below: Option<usize>,
 }
 
 #[derive(Debug)]

@@ -95,11 +95,11 @@ impl AcceptedLeader {
     pub(super) async fn read(
         mut self,
         call: &mut FilesCall,
+        grant: &AccessGrant,
         target: ReadTarget,
     ) -> FilesResult<PathContents> {
-        let mut contents = self
-            .ask(call, ForwardedOperation::Read(target), &[])
-            .await?;
+        let operation = ForwardedOperation::Read(target).within(grant);
+        let mut contents = self.ask(call, operation, &[]).await?;
         if let PathContents::File {
             description,
             content,
@@ -127,6 +127,7 @@ impl Files {
         if call.demand.level != ConsistencyLevel::Leader || is_forwarded {
             return Ok(None);
         }
+        let is_present_only = grant.terms.present_only;
         let grant = forward_grant(call, grant);
         // Any node can judge safely, so the first path alone chooses the leader of a batch.
         let key = subjects
@@ -137,8 +138,8 @@ impl Files {
             match self.backend.offer(owner, &grant).await {
                 ForwardOutcome::LeadsHere => break,
                 ForwardOutcome::Accepted(link) => return Ok(Some(AcceptedLeader(owner, link))),
-                // Release 0.1.0 knows no batches.
-                ForwardOutcome::AcceptedHttp(stream) if subjects.len() == 1 => {
+                // Release 0.1.0 knows no batches, and would show the past.
+                ForwardOutcome::AcceptedHttp(stream) if subjects.len() == 1 && !is_present_only => {
                     let body = body.map(std::mem::take).unwrap_or_default();
                     call.old_leader = Some(OldLeader {
                         timeout: leader_timeout(call.demand, std::slice::from_ref(&body)),
@@ -241,11 +242,19 @@ impl Files {
         grant: ForwardedGrant,
         mut link: LeaderLink,
     ) -> io::Result<()> {
-        let credentials = self.accept_lead(sender, &grant)?;
+        let mut credentials = self.accept_lead(sender, &grant)?;
         link.0.write_u8(ACCEPTED).await?;
-        let (demand, operation) = limit_silence(timeouts::TRANSFER, link.receive_json()).await??;
+        let (demand, mut operation) =
+            limit_silence(timeouts::TRANSFER, link.receive_json()).await??;
+        if let ForwardedOperation::InPresent(read) = operation {
+            if let ClientCredentials::Forwarded(vouched) = &mut credentials {
+                vouched.0.terms.present_only = true;
+            }
+            operation = *read;
+        }
         let call = &mut FilesCall::new(credentials, grant.volume, demand);
         match operation {
+            ForwardedOperation::InPresent(_) => return Err(io::ErrorKind::InvalidData.into()),
             ForwardedOperation::Stat(path, at) => {
                 link.send_json(self.stat(call, path, at).await).await?;
             }

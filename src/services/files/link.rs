@@ -17,6 +17,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cellfs_base::access::AccessGrant;
 use cellfs_base::content::ContentReader;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
@@ -92,6 +93,19 @@ pub(super) enum ForwardedOperation {
     Write(WriteOperation),
     /// A write in an ordered directory, with the id of its request.
     WriteOnce(WriteOperation, String),
+    /// A read for a client that may see only the present. An earlier release cannot decode it, and so shows nothing.
+    InPresent(Box<Self>),
+}
+
+impl ForwardedOperation {
+    /// Adds the terms of the client's grant to a read.
+    pub(super) fn within(self, grant: &AccessGrant) -> Self {
+        if grant.terms.present_only {
+            Self::InPresent(Box::new(self))
+        } else {
+            self
+        }
+    }
 }
 
 /// How a member has answered the offer to lead.

@@ -112,6 +112,7 @@ impl FilesStore {
                 path, visibility, ..
             } = &key;
             let reader = store.open_reader(&volume, path, at.as_deref(), *visibility)?;
+            let reader = reader.with_present_below(key.present_below);
             let contents = read_contents(&volume, &reader, path, &page)?;
             if at.is_none() {
                 store.hot_files.put(key, &reader.view, &contents);

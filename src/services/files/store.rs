@@ -430,9 +430,10 @@ impl FilesBackend for Arc<FilesStore> {
         Box::pin(async move {
             let volume = self.volume(volume)?;
             let visibility = visibility_of(grant);
+            let depth = grant.depth_of_present();
             let stat = move |store: &FilesStore| {
                 let reader = store.open_reader(&volume, &path, at.as_deref(), visibility)?;
-                Ok(reader.stat(&path)?)
+                Ok(reader.with_present_below(depth).stat(&path)?)
             };
             self.on_disk(stat).await
         })
@@ -452,6 +453,7 @@ impl FilesBackend for Arc<FilesStore> {
                         volume: volume.name().clone(),
                         path,
                         visibility: visibility_of(grant),
+                        present_below: grant.depth_of_present(),
                     };
                     self.read_path(volume, key, at, page).await
                 }

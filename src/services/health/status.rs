@@ -20,6 +20,7 @@ use crate::limits::LimitsStatus;
 use crate::members::state_keys::{VERSION_KEY, gossiped_disk};
 use crate::replication::reports::{PeerState, PeerStatus};
 use crate::replication::traffic::PAUSE_WARNING;
+use crate::volumes::admission::describe_admission;
 use crate::volumes::content_disk::ContentDisk;
 
 /// The most machines that the status names for waiting to join.
@@ -224,6 +225,15 @@ impl HealthService {
         warnings.extend(is_paused.then(|| PAUSE_WARNING.to_owned()));
         let mut volumes = Vec::new();
         let mut hints = describe_applicants(&all);
+        if !hints.is_empty() {
+            let opened = self.volumes.list_volumes().unwrap_or_default();
+            let mounts = self.folders.list();
+            hints.push(describe_admission(
+                peers::MemberRole::Admin,
+                &opened,
+                &mounts,
+            ));
+        }
         for volume in self.volumes.all() {
             if self.roles.shown_keep_policy() != KeepPolicy::All {
                 hints.extend(self.volumes.suggest_media_rule(&volume));

@@ -146,6 +146,17 @@ impl ReplicationService {
         behind.map(|(volume, _)| volume.clone()).collect()
     }
 
+    /// Returns whether a member gossips heads of a volume that this node is yet to open.
+    pub fn lacks_gossiped_volume(&self) -> bool {
+        let peers = self.members.peers();
+        let gossip = peers.map(|peers| peers.state_values_below(GOSSIP_KEY));
+        gossip.into_iter().flatten().any(|(node, value)| {
+            decode_gossiped_heads(&value).iter().any(|head| {
+                self.volumes.follows(&head.volume, node) && self.volumes.get(&head.volume).is_none()
+            })
+        })
+    }
+
     /// Waits until this node has all announced heads of a volume.
     pub async fn await_announced_heads(&self, volume: &VolumeName) {
         local_wait::until(&self.state.behind_changed, || self.behind(volume) == 0).await;

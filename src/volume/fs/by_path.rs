@@ -10,6 +10,7 @@ mod change;
 mod edit;
 mod group;
 mod list;
+mod past;
 mod read;
 mod save;
 #[cfg(test)]
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use self::change::{CLIENT_MODE_BITS, PathChange, PathEdit, WriteAttributes};
 pub use self::edit::{EditRequest, NewContent, edit};
 pub use self::group::EditQueue;
+pub use self::past::names_past;
 pub use self::read::{PathReader, PathStatus, PathVisibility};
 use cellfs_base::name::SNAPSHOT_DIR_NAME;
 use cellfs_base::path::VolumePath;

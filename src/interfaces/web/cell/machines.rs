@@ -10,6 +10,8 @@ use cellfs_services::members::commands::{
     ReadOnlyInviteCommand, WriterInviteCommand,
 };
 use cellfs_services::ordering::reports::OrderingStatus;
+use cellfs_services::volumes::admission::describe_admission;
+use cellfs_services::volumes::commands::ListVolumesCommand;
 use maud::{Markup, html};
 
 use super::frame;
@@ -31,27 +33,28 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
         )
     });
     let status = request.run(StatusCommand).await?;
+    let is_named = request.is_in_named_cell();
     let content = html! {
         div.columns {
             form.card.stacked method="post" action="invite" {
                 h2 { "Add a machine" }
-                p.muted { "You get a command to run on the new machine. It admits one machine." }
+                p.muted { "You get a command to run on the new machine, which can then read every folder of this cell and its history." }
                 label { "The invitation is valid for" select name="expires" {
                     option value="1h" { "1 hour" } option value="24h" selected { "1 day" } option value="7d" { "1 week" }
                 } }
                 label { "The machine may" select name="role" {
-                    option value="admin" selected { "Change files, members and settings (admin)" }
-                    option value="writer" { "Change files (writer)" }
+                    option value="admin" selected[!is_named] { "Change files, members and settings (admin)" }
+                    option value="writer" selected[is_named] { "Change files (writer)" }
                     option value="reader" { "Only read (reader)" }
                 } }
                 div.actions { button.primary { "Create an invitation" } }
             }
-            form.card.stacked method="get" action="admit" {
+            @if !is_named { form.card.stacked method="get" action="admit" {
                 h2 { "Admit a pairing code" }
                 p.muted { "A machine that runs " code { "cellfs mount DIR --join HOST" } " without an invitation shows a code." }
                 label { "Pairing code" input name="code" required autocomplete="off" spellcheck="false"; }
                 div.actions { button { "Continue" } }
-            }
+            } }
         }
         section #members.card data-live {
             h2 { "Machines" }
@@ -145,34 +148,47 @@ pub(crate) async fn invite(request: &PageRequest) -> PageResult<ActionOutcome> {
         expires_s,
         only_token: false,
     };
-    let role = request.parsed("role", "role", str::parse::<MemberRole>)?;
-    // A page of an earlier release, or a script, sends `read-only`.
-    let (ticket, outdated) = if role == Some(MemberRole::Reader) || request.fields.has("read-only")
-    {
-        request
-            .run(ReadOnlyInviteCommand(command))
-            .await
-            .map(|invitation| (invitation.ticket, invitation.outdated))?
-    } else if role == Some(MemberRole::Writer) {
-        (request.run(WriterInviteCommand(command)).await?, Vec::new())
-    } else {
-        (request.run(command).await?, Vec::new())
+    let role = match request.parsed("role", "role", str::parse::<MemberRole>)? {
+        // A page of an earlier release, or a script, sends `read-only`.
+        _ if request.fields.has("read-only") => MemberRole::Reader,
+        Some(role) => role,
+        None if request.is_in_named_cell() => MemberRole::Writer,
+        None => MemberRole::Admin,
     };
+    let opening = describe_opening(request, role).await?;
+    let (ticket, outdated) = match role {
+        MemberRole::Reader => {
+            let invitation = request.run(ReadOnlyInviteCommand(command)).await?;
+            (invitation.ticket, invitation.outdated)
+        }
+        MemberRole::Writer => (request.run(WriterInviteCommand(command)).await?, Vec::new()),
+        MemberRole::Admin => (request.run(command).await?, Vec::new()),
+    };
+    let folder = request.cell_name().unwrap_or("cell");
     let message = html! {
         p { strong { "Install cellfs on the new machine, and run this there:" } }
-        (copyable(&format!("mkdir -p ~/cell && cellfs mount ~/cell --join {ticket}")))
+        (copyable(&format!("cellfs mount ~/{folder} --join {ticket}")))
+        p { (name(opening)) }
         p { "The command works once, within " (format_seconds(expires_s)) ". Whoever has it can join, so pass it on privately. The machine then appears below." }
         @if !outdated.is_empty() { p { "These members refuse read-only machines until they are upgraded: " (names(&outdated)) } }
     };
     Ok(ActionOutcome::done(PageAddress::new("cell"), &message))
 }
 
-pub(crate) fn ask_admit(request: &PageRequest) -> PageResult<PageView> {
+/// Says which folders a new member gets, and what it may do.
+async fn describe_opening(request: &PageRequest, role: MemberRole) -> PageResult<String> {
+    let volumes = request.run(ListVolumesCommand).await?;
+    let mounts = request.run(StatusCommand).await?.mounts;
+    Ok(describe_admission(role, &volumes, &mounts))
+}
+
+pub(crate) async fn ask_admit(request: &PageRequest) -> PageResult<PageView> {
     let code = request.required("code")?;
+    let opening = describe_opening(request, MemberRole::Admin).await?;
     let fields = html! {
         p { "Admit it only if the screen of your new machine shows exactly this code:" }
         p.pairing { (name(&code)) }
-        p.muted { "The machine becomes an administrator, which can read and change all files, members and settings." }
+        p.muted { (name(opening)) }
     };
     let action = PageAddress::new("admit").with("code", code);
     let button = html! { button.primary { "Admit" } };

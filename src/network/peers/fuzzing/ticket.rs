@@ -23,6 +23,7 @@ pub(super) fn sample_ticket() -> InviteTicket {
         }],
         token: token.expect("a token has 24 bytes"),
         expires_s: 9,
+        is_of_named_cell: false,
     }
 }
 

@@ -161,6 +161,9 @@ async fn by_code(
         core.with_log(|r| matches!(r.status(joiner), Some(MemberStatus::Forgotten { .. })));
     let offered = if forgotten {
         Err(PeerRefusal::Forgotten)
+    } else if core.config.is_named_cell {
+        // Every release explains this refusal with the advice to use a ticket.
+        Err(PeerRefusal::NotMember)
     } else {
         let code = || pending::code(joiner, core.me, &tag);
         lock(&core.pending).register(joiner, name, addr, code)

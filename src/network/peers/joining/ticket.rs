@@ -13,14 +13,14 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use cellfs_base::id::NodeId;
-use cellfs_base::pasted;
+use cellfs_base::{format, pasted};
 use data_encoding::BASE32_NOPAD;
 use serde::{Deserialize, Serialize};
 
+use crate::frame;
 use crate::peers::error::PeersError;
 use crate::peers::membership::key::{self, NodeKey};
 use crate::peers::membership::role::MemberRole;
-use crate::peers::wire;
 
 /// The prefix of every ticket.
 const PREFIX: &str = pasted::TICKET_PREFIX;
@@ -183,11 +183,22 @@ pub struct InviteTicket {
     /// Expiry in Unix seconds, by the issuer's clock. For display: the member that redeems the
     /// ticket checks the expiry.
     pub expires_s: u64,
+    /// Whether a named cell has issued the ticket, which then moves no existing node. The version byte tells it.
+    #[serde(skip)]
+    pub is_of_named_cell: bool,
+}
+
+fn choose_version(is_of_named_cell: bool) -> [u8; 1] {
+    if is_of_named_cell {
+        [format::NAMED_TICKET]
+    } else {
+        [format::CELL]
+    }
 }
 
 impl fmt::Display for InviteTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = wire::encode(self);
+        let mut bytes = frame::encode_body(&choose_version(self.is_of_named_cell), self);
         let check = blake3::hash(&bytes);
         bytes.extend(check.as_bytes().iter().take(CHECK_BYTES));
         write!(f, "{PREFIX}{}", BASE32_NOPAD.encode(&bytes).to_lowercase())
@@ -215,8 +226,10 @@ impl FromStr for InviteTicket {
             return Err(PeersError::BadTicket("letters are missing or wrong"));
         }
 
-        let mut ticket: Self =
-            wire::decode(bytes).map_err(|_| PeersError::BadTicket("its version is unknown"))?;
+        let is_of_named_cell = bytes.first() == Some(&format::NAMED_TICKET);
+        let mut ticket: Self = frame::decode_body(&choose_version(is_of_named_cell), bytes)
+            .map_err(|_| PeersError::BadTicket("its version is unknown"))?;
+        ticket.is_of_named_cell = is_of_named_cell;
         if ticket.nodes.is_empty() || ticket.nodes.len() > TICKET_NODES_MAX {
             return Err(PeersError::BadTicket("it names no node"));
         }
@@ -241,6 +254,7 @@ mod tests {
             }],
             token: InviteToken::generate(issuer, MemberRole::Admin).unwrap(),
             expires_s: 9,
+            is_of_named_cell: false,
         }
     }
 
@@ -258,6 +272,21 @@ mod tests {
             !line.contains(&token[13..]),
             "the token is not legible in it"
         );
+    }
+
+    #[test]
+    fn the_ticket_of_a_named_cell_has_a_version_that_earlier_releases_refuse() {
+        let named = InviteTicket {
+            is_of_named_cell: true,
+            ..ticket()
+        };
+        let line = named.to_string();
+        assert_eq!(line.parse::<InviteTicket>().unwrap(), named);
+
+        let letters = line[PREFIX.len()..].to_uppercase();
+        let bytes = BASE32_NOPAD.decode(letters.as_bytes()).unwrap();
+        let body = &bytes[..bytes.len() - CHECK_BYTES];
+        assert!(crate::peers::wire::decode::<InviteTicket>(body).is_err());
     }
 
     #[test]

@@ -72,6 +72,19 @@ impl CellPaths {
     }
 }
 
+/// What a state directory says about the cell of its node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredMembership {
+    /// The cell's id.
+    pub cell: NodeId,
+    /// The node's id.
+    pub node: NodeId,
+    /// False for a node that has left, or was forgotten.
+    pub is_member: bool,
+    /// The ids and names of the other members.
+    pub others: Vec<(NodeId, String)>,
+}
+
 /// The log as stored.
 #[derive(Serialize, Deserialize)]
 struct StoredLog {
@@ -115,6 +128,33 @@ impl CellMembership {
             Some(MemberStatus::Left { .. }) => Err(PeerRefusal::Left.into()),
             None => Err(PeerRefusal::VoidCertificate.into()),
         }
+    }
+
+    /// Describes the stored membership, even if it has ended. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the membership is damaged or unreadable.
+    pub fn inspect(
+        key: &NodeKey,
+        state_dir: &Path,
+    ) -> Result<Option<StoredMembership>, PeersError> {
+        let Some(cell) = Self::read(key, state_dir)? else {
+            return Ok(None);
+        };
+        let mut others = Vec::new();
+        for (node, status) in cell.log.statuses() {
+            if let MemberStatus::Member { name, .. } = status
+                && *node != cell.me
+            {
+                others.push((*node, name.clone()));
+            }
+        }
+        Ok(Some(StoredMembership {
+            cell: cell.id(),
+            node: cell.me,
+            is_member: cell.log.is_member(cell.me),
+            others,
+        }))
     }
 
     /// Returns the cell of a state directory, even if its node is no member any more.

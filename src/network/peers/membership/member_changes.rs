@@ -141,6 +141,7 @@ impl PeerNetwork {
             nodes: core.contacts(others, TICKET_NODES_MAX),
             token,
             expires_s,
+            is_of_named_cell: core.config.is_named_cell,
         }
     }
 

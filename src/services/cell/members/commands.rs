@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::MemberService;
 
+/// The lifetime of the ticket that `cellfs mount` prints.
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
 /// The parameters of a new ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteCommand {
@@ -89,6 +92,12 @@ command!(ReadOnlyInviteCommand, "invite-read-only" => ReadOnlyTicket);
 pub struct WriterInviteCommand(pub InviteCommand);
 command!(WriterInviteCommand, "invite-writer" => String);
 
+/// Returns the ticket that `cellfs mount` prints for a script. It admits one administrator, and is the same until it is
+/// used.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MountTicketCommand;
+command!(MountTicketCommand, "mount-ticket" => String);
+
 /// Lists the members and the pending joiners.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MembersCommand;
@@ -123,11 +132,17 @@ impl MemberService {
         table.add(self, |this, ReadOnlyInviteCommand(invite)| async move {
             this.invite_read_only(invite).await
         });
+        table.add(self, |this, MountTicketCommand| async move {
+            this.refuse_if_named()?;
+            let peers = this.require_peers()?;
+            Ok(peers.default_invite(DAY, DAY / 2).await?.to_string())
+        });
         table.add(self, |this, MembersCommand| async move {
             let members = this.require_peers()?.members();
             Ok(members.into_iter().map(member_info).collect())
         });
         table.add(self, |this, AdmitCommand { code }| async move {
+            this.refuse_if_named()?;
             let peers = this.require_peers()?;
             let node = peers.admit(&code).await?;
             let found = peers.members().into_iter().find(|m| m.node == node);
@@ -139,6 +154,10 @@ impl MemberService {
     }
 
     async fn invite(&self, role: MemberRole, what: InviteCommand) -> CommandResult<String> {
+        if what.only_token {
+            // A token alone would not tell the new machine that the cell is a named one.
+            self.refuse_if_named()?;
+        }
         let expires = Duration::from_secs(what.expires_s);
         let ticket = self
             .require_peers()?

@@ -1,5 +1,6 @@
 //! Parses the values of `--join`. No error message repeats a ticket or a token.
 
+use cellfs_base::config::NodeOptions;
 use cellfs_base::pasted;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::InviteTicket;
@@ -63,6 +64,12 @@ impl JoinTarget {
             }
         }
         (targets, failures)
+    }
+
+    /// Lists the tickets of a start. `--token` takes a whole ticket too.
+    pub fn list_tickets(options: &NodeOptions) -> Vec<InviteTicket> {
+        let texts = options.join.iter().chain(&options.token);
+        texts.filter_map(|text| text.parse().ok()).collect()
     }
 
     /// The ticket, if this target is one.

@@ -32,6 +32,7 @@ impl MemberService {
     pub(super) fn serve_secret_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, |this, ReplaceSecretCommand| async move {
             this.require_administrator()?;
+            this.refuse_if_named()?;
             let secret = this.require_peers()?.replace_secret().await?;
             let unreached = this.others().into_iter().filter(|other| !other.connected);
             let unreached = unreached.map(|member| member.name).collect();

@@ -19,7 +19,7 @@ async fn a_tag_makes_a_node_a_host_and_a_private_volume_stays_closed_without_it(
     services.settings.set(&key, value.ok()).await.unwrap();
     assert!(!roles.hosts_volume(id, &volume));
     let refusal = services.volumes.open(&volume).err().unwrap();
-    assert!(refusal.what.contains("private"), "{refusal}");
+    assert!(refusal.what.contains("may be mounted only"), "{refusal}");
     roles.tags.set(vec!["ssd".to_owned()]).unwrap();
     assert_eq!(roles.host_names(&volume), Some(vec!["only".to_owned()]));
 }

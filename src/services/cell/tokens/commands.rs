@@ -151,7 +151,7 @@ impl TokenService {
         });
         table.add(self, |this, command: UrlCommand| async move {
             if command.write {
-                this.members.require_administrator()?;
+                this.members.require_writer()?;
             }
             let volume = command.volume.unwrap_or_else(|| this.volumes.default_id());
             let host = command.host.as_deref();

@@ -77,7 +77,8 @@ impl VolumeService {
         table.resolve_volumes_with(move |name| this.id_of(name));
     }
 
-    pub(crate) fn list_volumes(&self) -> CommandResult<Vec<VolumeSummary>> {
+    /// Describes the volumes of the cell. Blocking.
+    pub fn list_volumes(&self) -> CommandResult<Vec<VolumeSummary>> {
         let mut all: Vec<_> = self.all().iter().map(|v| summarize(v)).collect();
         all.extend(
             self.open_failures()

@@ -21,6 +21,8 @@ const BATCH_MIN: usize = 1000;
 
 struct ListedDirectory {
     id: SnapshotDirId,
+    /// The directory's own name, which is empty for the root.
+    name: Vec<u8>,
     /// The path from the listed directory with a trailing slash, or empty.
     prefix: Vec<u8>,
     filter: Option<CloneFilter>,
@@ -44,8 +46,12 @@ impl PathReader {
         dir: SnapshotDirId,
         query: &ListingQuery,
     ) -> PathResult<ListingPage> {
+        let own_name = path.names().pop();
         let top = ListedDirectory {
             id: dir,
+            name: own_name
+                .map(|name| name.as_bytes().to_vec())
+                .unwrap_or_default(),
             prefix: Vec::new(),
             filter: self
                 .filter
@@ -74,6 +80,9 @@ impl PathReader {
             if dir.filter.as_ref().is_some_and(hides) || path.is_root() && is_reserved(&relative) {
                 continue;
             }
+            if self.hides_entry_as_past(&entry, &dir.name)? {
+                continue;
+            }
             let prefix = [key.as_slice(), b"/"].concat();
             if let Some(id) = entry.dir.clone()
                 && (query.is_recursive || query.prefix.starts_with(&prefix))
@@ -84,6 +93,7 @@ impl PathReader {
                     .map(|filter| filter.enter(name.as_bytes()));
                 let inner = ListedDirectory {
                     id,
+                    name: name.as_bytes().to_vec(),
                     prefix: prefix.clone(),
                     filter: filter.transpose()?,
                 };

@@ -47,6 +47,8 @@ pub struct PathReader {
     pub snapshot: VolumeSnapshot,
     pub(super) history: VolumeHistory,
     pub(super) filter: Option<CloneFilter>,
+    /// Below this many names, the reader sees no repository and no trash.
+    pub(super) present_below: Option<usize>,
 }
 
 impl PathReader {
@@ -88,7 +90,15 @@ impl PathReader {
             snapshot,
             history,
             filter,
+            present_below: None,
         })
+    }
+
+    /// Hides the repositories and trashes that lie below the first `depth` names of a path, if a depth is given.
+    #[must_use]
+    pub fn with_present_below(mut self, depth: Option<usize>) -> Self {
+        self.present_below = depth;
+        self
     }
 
     /// Returns the entry at a path, unless the path is missing or hidden.
@@ -149,7 +159,7 @@ impl PathReader {
             .filter
             .as_ref()
             .map(|filter| filter.hides_path(path, is_directory));
-        Ok(verdict.transpose()?.unwrap_or(false))
+        Ok(verdict.transpose()?.unwrap_or(false) || self.hides_as_past(path)?)
     }
 
     /// Returns whether [`Self::hides`] holds for a file or for a directory at `path`.
