@@ -420,3 +420,20 @@ fn a_file_that_is_reserved_piece_by_piece_leaves_room_for_commits() {
     drop(file);
     a.cli(&["sync"]);
 }
+
+#[slow]
+#[needs::fuse]
+#[test]
+fn the_deletion_of_many_files_is_committed_on_a_full_disk() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let a = lab.node("a").start();
+    fs::create_dir(a.at("many")).expect("created");
+    for n in 0..12_000 {
+        a.write(&format!("many/{n}"), "text");
+    }
+    a.cli(&["sync"]);
+    fill_from_outside(&disk);
+    fs::remove_dir_all(a.at("many")).expect("removed");
+    a.cli(&["sync"]);
+}

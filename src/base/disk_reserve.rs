@@ -4,7 +4,7 @@
 //! |---|---|
 //! | A background download | `--disk-reserve`, and the room that pending writes need for their commits |
 //! | A fetch of commits | A part of `--disk-reserve`, and the room for those commits |
-//! | A write, or a read of absent content | [`FLOOR_BYTES`], and the room for those commits |
+//! | A write, or a read of absent content | At least [`FLOOR_BYTES`], and the room for those commits |
 //! | A commit, a deletion or a purge | Nothing. These also get the room of the file `reserve` in the state directory. |
 //!
 //! Threads: any that may block. A caller that measures must hold no lock of a volume.
@@ -33,6 +33,8 @@ const FULL_BELOW_BYTES: u64 = 1 << 20;
 const ROOMY_ABOVE_BYTES: u64 = 8 << 20;
 /// The room for the trees, records and indexes of commits, which no count of pending writes includes.
 pub const FLOOR_BYTES: u64 = 512 << 10;
+/// Deleting many files takes room too, so a large disk keeps a thousandth of its size, up to this much.
+const FLOOR_BYTES_MAX: u64 = 64 << 20;
 /// The default of `--disk-reserve` is a fiftieth of the disk, and at most this.
 const DEFAULT_RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// The least and the most of a large `--disk-reserve` that a fetch of commits leaves.
@@ -135,7 +137,8 @@ impl DiskFacts {
 }
 
 fn count_room(disk: DiskMeasurement, needed: u64, reserve: u64) -> u64 {
-    let kept = needed.saturating_add(reserve.max(FLOOR_BYTES));
+    let floor = (disk.total_bytes / 1000).clamp(FLOOR_BYTES, FLOOR_BYTES_MAX);
+    let kept = needed.saturating_add(reserve.max(floor));
     disk.usable_bytes().saturating_sub(kept)
 }
 
@@ -371,6 +374,12 @@ mod tests {
         assert_eq!(reserve.measure().unwrap().needed.state, 0);
         assert!(reserve.release());
         assert_eq!(reserve.measure().unwrap().needed.state, HELD_BYTES);
+    }
+
+    #[test]
+    fn a_large_disk_keeps_more_room_for_deletions() {
+        assert_eq!(rooms(disk(100, 20_000), None, 0), [50; 5]);
+        assert_eq!(rooms(disk(100, 2_000_000), None, 0), [6; 5]);
     }
 
     #[test]

@@ -272,6 +272,8 @@ pub struct Volume {
     holds: holds::FolderHolds,
     ignore_cache: ignore::IgnoreCache,
     overlay_counter: AtomicU64,
+    /// When a mount has last asked for the removal of a name, in milliseconds since 1970.
+    last_deletion_ms: AtomicU64,
     worker: Mutex<Option<JoinHandle<()>>>,
     commit_error: Mutex<Option<String>>,
     /// Recovery work postponed until disk space is available; see [`recovery::disk_full`].
@@ -390,6 +392,7 @@ impl Volume {
             level_waiter: OnceLock::new(),
             disk_reserve: OnceLock::new(),
             overlay_counter: AtomicU64::new(1),
+            last_deletion_ms: AtomicU64::new(0),
             worker: Mutex::default(),
             commit_error: Mutex::default(),
             deferred_recovery: Mutex::default(),

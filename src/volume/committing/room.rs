@@ -8,11 +8,12 @@
 use std::collections::HashSet;
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::Ordering;
 
 use cellfs_base::disk_reserve::{DiskBytes, FLOOR_BYTES, HELD_BYTES, RoomUse};
-use cellfs_base::disk_space;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::thresholds::Thresholds;
+use cellfs_base::{clock, disk_space};
 use cellfs_storage::chunk::PACKED_BYTES_MAX;
 
 use super::plan::{CommitPlan, StayReason};
@@ -27,6 +28,8 @@ use crate::{Volume, VolumeResult};
 
 /// The room that a change takes in the journal, the records and the trees.
 const CHANGE_BYTES: u64 = 1 << 10;
+/// A run of deletions has ended after a pause of this length.
+const DELETION_PAUSE_MS: u64 = 1000;
 /// A large file's manifest and list of chunks take less than this fraction of its size.
 const MANIFEST_DIVISOR: u64 = 1000;
 
@@ -202,6 +205,21 @@ pub fn claim_disk_room(volume: &Volume, purpose: RoomUse, bytes: u64) -> VolumeR
         return Ok(());
     }
     Err(io::Error::from_raw_os_error(libc::ENOSPC).into())
+}
+
+/// Takes note that a program deletes a name.
+pub(crate) fn note_deletion(volume: &Volume) {
+    volume
+        .last_deletion_ms
+        .store(clock::now_ms(), Ordering::Relaxed);
+}
+
+/// Returns whether a program is deleting files on a full disk. Each commit stores their directory anew, so only one
+/// commit at the end is sure to fit.
+pub(super) fn awaits_further_deletions(volume: &Volume) -> bool {
+    let last = volume.last_deletion_ms.load(Ordering::Relaxed);
+    clock::now_ms().abs_diff(last) < DELETION_PAUSE_MS
+        && disk_space::measure_usable(volume.dir()) < 2 * HELD_BYTES
 }
 
 /// Fails unless the disk has room for `len` bytes that end at the offset `end`, and for their commit.

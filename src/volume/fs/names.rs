@@ -60,6 +60,7 @@ impl VolumeFs {
     }
 
     fn remove(&self, dir: InodeNumber, name: &[u8], expected: EntryClass) -> FsResult<()> {
+        crate::committing::room::note_deletion(&self.volume);
         match self.try_remove(dir, name, expected) {
             Err(error) if error.is_full() && self.volume.make_room() => {
                 self.try_remove(dir, name, expected)
