@@ -282,7 +282,7 @@ fn a_volume_stays_on_its_hosts_until_a_guest_mounts_it() {
     refused(
         &other,
         &on_guest.each_ref().map(String::as_str),
-        "is private",
+        "may be mounted only on these nodes: n1",
     );
     assert!(!other.state().join("volumes/media").exists());
 

@@ -338,7 +338,7 @@ fn purge_on_a_full_disk_loses_nothing_and_completes_with_room() {
     let a = lab.first("a");
     let b = lab.node("b").join(&a.invite(1)).start();
     wait_for_peer(&a, "connected");
-    let kept: Vec<Vec<u8>> = (0..20).map(|_| fresh_noise(100_000)).collect();
+    let kept: Vec<Vec<u8>> = (0..20).map(|_| fresh_noise(300_000)).collect();
     kept.iter()
         .zip(0..)
         .for_each(|(bytes, n)| a.write(&format!("kept-{n}"), bytes));
@@ -350,9 +350,9 @@ fn purge_on_a_full_disk_loses_nothing_and_completes_with_room() {
     while filler.write_all(&vec![1; 1 << 16]).is_ok() {}
     let _the_node_may_have_released_it = fs::remove_file(disk.join("reserve"));
     while filler.write_all(&vec![1; 1 << 16]).is_ok() {}
-    // There is room for the commit of the purge, but not for a new pack of the kept files.
+    // There is room for the purge and for a write beside the reserve, but not for a new pack of the kept files.
     let full = filler.metadata().expect("a file").len();
-    filler.set_len(full - (1 << 20)).expect("truncated");
+    filler.set_len(full - (3 << 20)).expect("truncated");
     b.try_cli(&["purge", "--volume", "cell", "key", "--yes"]);
     a.wait_gone("key");
     assert!(

@@ -34,18 +34,24 @@ fn a_mount_that_would_hide_the_state_is_refused() {
 fn the_warning_about_hidden_files_names_a_command_that_adopts_them() {
     let lab = TestCluster::new();
     let node = lab.first("n1");
-    let dir = lab.mount_point("my files");
-    fs::write(dir.join(".notes"), "kept").expect("written");
-    let out = node.try_cli(&["mount", text(&dir)]);
-    assert!(out.status.success() && !dir.join(".notes").exists());
-    let warning = String::from_utf8_lossy(&out.stderr);
-    let command = warning.lines().find(|line| line.starts_with(' '));
-    let script = format!(
-        r#"cellfs() {{ "$0" "$@"; }}; {}"#,
-        command.expect("a command")
-    );
-    run(shell_command(&script).arg(harness::program()));
-    node.wait_for(".notes", "kept");
+    let follow_warning = |name: &str, flags: &[&str], find: fn(&str) -> Option<&str>| {
+        let dir = lab.mount_point(name);
+        fs::write(dir.join(".notes"), name).expect("written");
+        let out = node.try_cli(&[&["mount", text(&dir)], flags].concat());
+        assert!(out.status.success() && !dir.join(".notes").exists());
+        let warning = String::from_utf8_lossy(&out.stderr);
+        let command = find(&warning).expect("a command");
+        let script = format!(r#"cellfs() {{ "$0" "$@"; }}; {command}"#);
+        run(shell_command(&script).arg(harness::program()));
+        assert_eq!(fs::read_to_string(dir.join(".notes")).unwrap(), name);
+    };
+
+    follow_warning("my files", &["--volume", "cell"], |warning| {
+        warning.lines().find(|line| line.starts_with(' '))
+    });
+    // Without a named volume, the first command keeps the files apart.
+    follow_warning("other files", &[], |warning| warning.split('`').nth(1));
+    assert_eq!(node.read(".notes"), "my files");
 }
 
 #[needs::fuse]

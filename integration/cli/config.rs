@@ -112,7 +112,8 @@ fn a_start_that_is_more_open_than_the_last_says_so() {
         let output = home.run(&[&["mount", &mnt], flags].concat());
         assert_eq!(output.code, 0, "{}", output.err);
         home.ok(&["node", "stop"]);
-        output.err
+        let is_warning = |line: &&str| !line.starts_with("The line `join` is an invitation.");
+        String::from_iter(output.err.lines().filter(is_warning))
     };
     assert_eq!(start(&[]), "");
     assert_eq!(
