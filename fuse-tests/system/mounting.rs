@@ -36,22 +36,26 @@ fn the_warning_about_hidden_files_names_a_command_that_adopts_them() {
     let node = lab.first("n1");
     let follow_warning = |name: &str, flags: &[&str], find: fn(&str) -> Option<&str>| {
         let dir = lab.mount_point(name);
-        fs::write(dir.join(".notes"), name).expect("written");
+        let file = dir.join(format!(".{name}"));
+        fs::write(&file, name).expect("written");
         let out = node.try_cli(&[&["mount", text(&dir)], flags].concat());
-        assert!(out.status.success() && !dir.join(".notes").exists());
+        assert!(out.status.success() && !file.exists());
         let warning = String::from_utf8_lossy(&out.stderr);
         let command = find(&warning).expect("a command");
         let script = format!(r#"cellfs() {{ "$0" "$@"; }}; {command}"#);
         run(shell_command(&script).arg(harness::program()));
-        assert_eq!(fs::read_to_string(dir.join(".notes")).unwrap(), name);
+        assert_eq!(fs::read_to_string(file).unwrap(), name);
     };
 
     follow_warning("my files", &["--volume", "cell"], |warning| {
         warning.lines().find(|line| line.starts_with(' '))
     });
     // Without a named volume, the first command keeps the files apart.
-    follow_warning("other files", &[], |warning| warning.split('`').nth(1));
-    assert_eq!(node.read(".notes"), "my files");
+    follow_warning("other files", &[], |warning| {
+        warning.split_once("run `")?.1.split('`').next()
+    });
+    assert_eq!(node.read(".my files"), "my files");
+    assert!(!node.at(".other files").exists());
 }
 
 #[needs::fuse]

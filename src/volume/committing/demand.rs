@@ -188,7 +188,7 @@ impl VolumeWorker<'_> {
 
     /// Commits whatever has no reason to stay.
     pub(crate) fn commit_due(&mut self) -> VolumeResult<()> {
-        if super::room::awaits_further_deletions(self.volume) {
+        if room::awaits_further_deletions(self.volume) {
             return Ok(());
         }
         self.commit_round(&mut CommitDemand::background()).map(drop)
