@@ -48,7 +48,7 @@ pub(super) fn collect(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
             mount.collect_stores(ino);
         }
     }
-    report_lost_stores(volume, path)
+    Ok(())
 }
 
 /// The path of a file is empty if it is not known.
@@ -74,8 +74,9 @@ pub fn note_lost_stores(volume: &Volume, ino: InodeNumber) {
     volume.invalidate_mounts(None, vec![CacheInvalidation::Content { ino }]);
 }
 
-/// Fails once for the files at or below `path` that have lost stores.
-fn report_lost_stores(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
+/// Fails once for the files at or below `path` that have lost stores. This must be the last step of a flush, because
+/// another error would take the place of the only report.
+pub(super) fn report_lost_stores(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
     let mut lost = lock(&volume.mounts.lost_stores);
     let all = std::mem::take(&mut *lost).into_iter();
     let (covered, others) = all.partition(|file| may_lie_below(file, path));
