@@ -203,7 +203,7 @@ impl ChangeApplier<'_> {
     }
 
     fn write(&mut self, id: FileId, base: &[Dot], new: TypedBlob) -> RecordResult<()> {
-        self.revive_file(id, base)?;
+        self.revive_file(id, base, None)?;
         self.assert_with_ancestors(id)?;
         let mut record = self.draft.record_or_new(id)?;
         // A rename writes merged content as a version, which must keep the time of the merge.
@@ -247,7 +247,7 @@ impl ChangeApplier<'_> {
         if prev.is_none() && self.draft.record_at(self.stamp.dot(), id)?.is_none() {
             self.recall_fields(id, base)?;
         }
-        self.revive_file(id, base)?;
+        self.revive_file(id, base, Some((parent, name)))?;
         self.assert_with_ancestors(id)?;
         let mut record = self.draft.record_or_new(id)?;
         if record.kind() == Some(FileKind::Dir) {
@@ -553,8 +553,14 @@ impl ChangeApplier<'_> {
         Ok(())
     }
 
-    /// Restores the location and content of a deleted file from the commits in `base`.
-    fn revive_file(&mut self, id: FileId, base: &[Dot]) -> RecordResult<()> {
+    /// Restores the location and content of a deleted file from the commits in `base`. A file that is
+    /// being moved returns at its `destination`, so the directory that it has left stays removed.
+    fn revive_file(
+        &mut self,
+        id: FileId,
+        base: &[Dot],
+        destination: Option<(FileId, &EntryName)>,
+    ) -> RecordResult<()> {
         let record = self.draft.record(id)?;
         if id == FileId::ROOT || record.as_ref().is_some_and(|r| r.name_entry().is_some()) {
             return Ok(());
@@ -571,10 +577,15 @@ impl ChangeApplier<'_> {
                 continue;
             };
             if let (Some(l), Some(c)) = (then.visible_location(), then.visible_versions().first()) {
-                self.revive_directories(l.parent, *dot, is_temporary(c.kind, &l.name))?;
+                let (parent, name) = destination.unwrap_or((l.parent, &l.name));
+                if parent == l.parent {
+                    self.revive_directories(parent, *dot, is_temporary(c.kind, name))?;
+                } else {
+                    self.prepare_directory(parent, is_temporary(c.kind, name))?;
+                }
                 let over = vec![c.stamp.dot()];
                 record.content = vec![self.new_version((c.kind, c.blob), over)];
-                record.location = vec![self.new_location(l.parent, &l.name)];
+                record.location = vec![self.new_location(parent, name)];
                 let former = self.former_dots.entry(id).or_default();
                 former.content.push(c.stamp.dot());
                 former.location.push(l.stamp.dot());

@@ -333,3 +333,24 @@ fn a_kill_during_a_commit_makes_no_conflict_with_the_next_save() {
     let steps = [&save[..], &save[..], &[Call(Unlink("a")), empty_file, Kill]].concat();
     check_steps(steps, false, "a save that removes first");
 }
+
+#[test]
+fn a_save_that_removes_first_brings_back_no_directory_that_the_file_has_left() {
+    use FolderCall::{Close, MakeDir, Open, RemoveDir, Rename, Unlink};
+    use WriterStep::{BeginCommit, BeginCommitOf, Call, EndCommit};
+
+    for commits in [[BeginCommitOf(0), BeginCommit], [BeginCommit, EndCommit]] {
+        let before = [
+            Call(MakeDir("d")),
+            Call(Open(1, "d/e", OpenKind::Truncate, 0o644)),
+            Call(Close(1)),
+            BeginCommitOf(1),
+            Call(Rename("d/e", "f")),
+            Call(RemoveDir("d")),
+            Call(Unlink("f")),
+        ];
+        let after = [Call(Open(1, "f", OpenKind::Truncate, 0o644))];
+        let steps = [&before[..], &commits[..], &after[..]].concat();
+        check_steps(steps, false, "a save after a move");
+    }
+}
