@@ -17,6 +17,36 @@ pub(crate) fn downloaded_bytes(node: &RunningNode) -> u64 {
     node.status().transfer.map_or(0, |t| t.bytes_done)
 }
 
+/// Waits until a node has downloaded a new file, and asserts that its bytes came once. Nobody may read the file before: a
+/// read moves a chunk to the front, and gets it twice if it was on its way.
+pub(crate) fn assert_downloaded_once(node: &RunningNode, path: &str, len: u64, within: Duration) {
+    let has_come = || {
+        let has_len = fs::metadata(node.at(path)).is_ok_and(|file| file.len() == len);
+        has_len && downloaded_bytes(node) >= len
+    };
+    wait_until(within, has_come, || format!("{:?}", node.status().transfer));
+    wait_for_downloads(node);
+
+    // A slow writer makes several versions. Each has a last chunk of its own, and the first one ends the early
+    // upload, which then has up to 16 chunks on their way.
+    let log = node.cli(&[
+        "log",
+        "--json",
+        "-n",
+        "10000",
+        &node.at(path).to_string_lossy(),
+    ]);
+    let log: serde_json::Value = serde_json::from_str(&log).expect("JSON");
+    let versions = log["log"].as_array().expect("a list");
+    let further_chunks = match versions.len() {
+        1 => 0,
+        count => count + 16,
+    };
+    let most = len + len / 100 + (further_chunks * MIB) as u64;
+    let came = downloaded_bytes(node);
+    assert!(came < most, "{came} of {len}, in {versions:?}");
+}
+
 /// Returns the disk usage of a directory in bytes.
 fn disk_usage(dir: &Path) -> u64 {
     let out = harness::run(std::process::Command::new("du").arg("-sk").arg(dir));
@@ -108,16 +138,9 @@ fn duplicate_chunks_are_stored_and_sent_once() {
     let mut bytes = fresh_noise(rounds("CELLFS_TEST_SAME_MIB", 24).max(24) * MIB);
     let len = bytes.len() as u64;
     a.write("large", &bytes);
-    // Do not read yet: a read moves a chunk to the front, and may get it twice if it was on its way.
-    wait_until(
-        LONG,
-        || downloaded_bytes(b) >= len,
-        || "the file".to_owned(),
-    );
-    wait_for_downloads(b);
+    assert_downloaded_once(b, "large", len, LONG);
     wait_for_bytes(b, "large", &bytes);
     let once = downloaded_bytes(b);
-    assert!((len..len + len / 100).contains(&once), "{once} of {len}");
     // A change in the middle.
     bytes[20 * MIB..][..4096].copy_from_slice(&fresh_noise(4096));
     let file = File::options()

@@ -13,7 +13,9 @@ use rustix::fs::SeekFrom;
 use sha2::Digest;
 use testkit::fresh_noise;
 
-use crate::large::{MIB, chunk_store_bytes, downloaded_bytes, wait_for_downloads};
+use crate::large::{
+    MIB, assert_downloaded_once, chunk_store_bytes, downloaded_bytes, wait_for_downloads,
+};
 
 /// The memory limit of a node, regardless of file size.
 const MEMORY_MIB: u64 = 300;
@@ -89,7 +91,7 @@ fn a_file_of_any_size_transfers_in_bounded_memory() {
     drop(file);
     let copied = begin.elapsed();
     let len = (mib * MIB) as u64;
-    wait_for_file(b, "large", len, transfer_timeout(mib));
+    assert_downloaded_once(b, "large", len, transfer_timeout(mib));
     let all = begin.elapsed();
     let wire = loopback() - wire;
     let name = data_encoding::HEXLOWER.encode(&hash.finalize());
@@ -102,7 +104,6 @@ fn a_file_of_any_size_transfers_in_bounded_memory() {
         chunk_store_bytes(a),
         chunk_store_bytes(b),
     );
-    assert!((len..len + len / 100).contains(&sent), "{sent} of {len}");
     assert_little_memory(&[a, b]);
 }
 

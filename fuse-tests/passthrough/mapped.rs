@@ -342,3 +342,28 @@ fn sync_covers_a_store_that_the_program_has_not_synced() {
     node.cli(&["node", "restart"]);
     assert_committed("NEXT-RUN");
 }
+
+#[needs::fuse]
+#[test]
+fn sync_of_a_path_covers_a_mapped_file_that_another_node_has_changed() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let [a, b] = nodes.as_slice() else {
+        unreachable!("two")
+    };
+    fs::create_dir(a.at("d")).expect("created");
+    a.write("d/data", lines(100));
+    a.cli(&["sync"]);
+    let mut program = FileProcess::with(&a.at("d/data"), "both");
+    program.run("map m f");
+    let changed = String::from_utf8(lines(100)).expect("text") + "THERE\n";
+    b.write("d/data", &changed);
+    b.cli(&["sync"]);
+    let has_arrived = || a.read("d/data") == changed;
+    wait_until(SOON, has_arrived, || a.read("d/data"));
+
+    program.run("store m 0 STORED");
+    a.cli(&["sync", &a.at("d").to_string_lossy()]);
+    let has_store = || b.read("d/data").starts_with("STORED");
+    wait_until(SOON, has_store, || b.read("d/data"));
+}

@@ -399,6 +399,10 @@ fn sync_fails_once_for_mapped_stores_that_a_full_disk_has_refused() {
     let is_named = || a.status().warnings.concat().contains("mapped files: data");
     wait_until(SOON, is_named, || "no warning".to_owned());
     fs::remove_file(disk.join("filler")).expect("removed");
+    a.write("other", "text");
+    a.cli(&["sync", &a.at("other").to_string_lossy()]);
+    // The last node cannot leave, but it commits its writes to find that out.
+    assert!(!a.try_cli(&["node", "leave"]).status.success());
     let said = String::from_utf8_lossy(&a.try_cli(&["sync"]).stderr).into_owned();
     assert!(said.contains("mapped files: data"), "{said}");
     a.cli(&["sync"]);
@@ -436,4 +440,29 @@ fn the_deletion_of_many_files_is_committed_on_a_full_disk() {
     fill_from_outside(&disk);
     fs::remove_dir_all(a.at("many")).expect("removed");
     a.cli(&["sync"]);
+}
+
+#[needs::fuse]
+#[test]
+fn a_program_that_deletes_for_ever_holds_up_no_commit_on_a_nearly_full_disk() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let a = lab.first("a");
+    let b = lab.node("b").join(&a.invite(1)).start();
+    let has_reserve = || disk.join("reserve").exists();
+    wait_until(SOON, has_reserve, || "no room is held back".to_owned());
+    let filler = usize::try_from(free_bytes(&disk) - 3 * MIB).expect("a small disk");
+    fs::write(disk.join("filler"), vec![1; filler]).expect("written");
+
+    let replace_lock = || {
+        a.write("lock", "");
+        fs::remove_file(a.at("lock")).expect("removed");
+    };
+    replace_lock();
+    a.write("letter", "text");
+    let has_arrived = || {
+        replace_lock();
+        b.at("letter").exists()
+    };
+    wait_until(SOON, has_arrived, || "the letter stays".to_owned());
 }

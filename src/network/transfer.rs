@@ -13,6 +13,7 @@
 //! Tasks, on the node's runtime: the coordinator, and a task per chunk being downloaded or uploaded.
 //! Disk access runs on blocking threads, with at most `WRITERS` writing.
 
+mod arriving;
 mod coordinator;
 mod delta_bases;
 mod download;
@@ -229,6 +230,7 @@ struct TransferContext {
     discarded: RwLock<HashSet<TransferKey>>,
     /// Bytes of chunks received since the node started.
     received_bytes: AtomicU64,
+    arriving: arriving::ArrivingChunks,
     uploads: UploadLimiter,
     early: early::EarlyFiles,
     writers: Semaphore,
@@ -257,6 +259,7 @@ impl TransferService {
             alive: Mutex::default(),
             discarded: RwLock::default(),
             received_bytes: AtomicU64::new(0),
+            arriving: arriving::ArrivingChunks::default(),
             uploads: UploadLimiter::default(),
             early: early::EarlyFiles::default(),
             writers: Semaphore::new(WRITERS),

@@ -272,7 +272,7 @@ pub struct Volume {
     holds: holds::FolderHolds,
     ignore_cache: ignore::IgnoreCache,
     overlay_counter: AtomicU64,
-    /// When a mount has last asked for the removal of a name, in milliseconds since 1970.
+    /// When a mount has last asked for the removal of a name, in milliseconds since 1970. An accepted write resets it to 0.
     last_deletion_ms: AtomicU64,
     worker: Mutex<Option<JoinHandle<()>>>,
     commit_error: Mutex<Option<String>>,

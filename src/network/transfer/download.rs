@@ -23,6 +23,7 @@ use cellfs_storage::chunk::{ChunkRef, Sha256};
 use cellfs_storage::splice;
 
 use self::response::{ReceivedChunk, read_response};
+use super::arriving::{ArrivalKey, ChunkArrival};
 use super::entry::{DownloadEntry, read_head};
 use super::{TransferContext, TransferKey, TransferMessage};
 use crate::frame;
@@ -121,6 +122,17 @@ pub(super) async fn download_chunk(
     let Some(chunk) = entry.chunks.get(task.chunk as usize).copied() else {
         return;
     };
+    let key = ArrivalKey {
+        peer: task.peer,
+        volume: entry.name.0.clone(),
+        chunk: chunk.id,
+    };
+    // A reader does not wait for a request that may be at the end of the peer's queue.
+    let arrival = match class {
+        RequestClass::Background => Some(shared.arriving.begin_in_turn(key).await),
+        RequestClass::Urgent | RequestClass::Ahead => shared.arriving.try_begin(key).ok(),
+    };
+
     let chunks = shared.storage.chunks(&entry.name.0);
     let is_here = |id: &_| chunks.as_ref().is_some_and(|c| c.has(id));
     let bases = entry
@@ -138,7 +150,7 @@ pub(super) async fn download_chunk(
     }
     match request_chunk(&shared, &asked, &bases).await {
         // Store in a separate task, so cancelling the request cannot discard a received chunk.
-        Ok(received) => _ = tasks::spawn(store_and_report(shared, asked, received)),
+        Ok(received) => _ = tasks::spawn(store_and_report(shared, asked, received, arrival)),
         Err(why) => {
             let report = TransferMessage::ChunkDone(task, Err(why));
             shared.send(report).await;
@@ -219,6 +231,7 @@ async fn store_and_report(
     shared: Arc<TransferContext>,
     of: ChunkDownload,
     received: ReceivedChunk,
+    arrival: Option<ChunkArrival>,
 ) {
     let done = match store_received(&shared, &of, received).await {
         Err(StoreChunkError::BaseMissing) => match request_chunk(&shared, &of, &[]).await {
@@ -227,6 +240,7 @@ async fn store_and_report(
         },
         done => done,
     };
+    drop(arrival);
     let done = done.map_err(|e| match e {
         StoreChunkError::Failed(why) => why,
         StoreChunkError::BaseMissing => ChunkFailure::Interrupted,

@@ -90,8 +90,7 @@ impl Volume {
                  local name. It waits for a minute at most. To send it now, give its path to `cellfs sync`"
             )));
         }
-        collected?;
-        super::mapped_stores::report_lost_stores(self, path)
+        collected
     }
 
     /// Like [`Volume::flush_path`], for a command that did not ask for each file by its name. The

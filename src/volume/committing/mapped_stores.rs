@@ -57,7 +57,7 @@ fn may_lie_below(file: &VolumePath, path: &VolumePath) -> bool {
 }
 
 /// Takes note that the node has refused the stores to a mapped file. The kernel never sends them again, and `munmap`
-/// reports nothing, so `status` warns until a flush has failed for the file.
+/// reports nothing, so `status` warns until a `sync` has failed for the file.
 pub fn note_lost_stores(volume: &Volume, ino: InodeNumber) {
     let table = volume.lock();
     let Some(inode) = table.inodes.get(&ino).filter(|inode| !inode.removed) else {
@@ -74,9 +74,12 @@ pub fn note_lost_stores(volume: &Volume, ino: InodeNumber) {
     volume.invalidate_mounts(None, vec![CacheInvalidation::Content { ino }]);
 }
 
-/// Fails once for the files at or below `path` that have lost stores. This must be the last step of a flush, because
-/// another error would take the place of the only report.
-pub(super) fn report_lost_stores(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
+/// Reports the files at or below `path` that have lost stores. Only `sync` calls this, after its commits, because another
+/// error would take the place of the only report.
+///
+/// # Errors
+/// Fails once for each such file.
+pub fn report_lost_stores(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
     let mut lost = lock(&volume.mounts.lost_stores);
     let all = std::mem::take(&mut *lost).into_iter();
     let (covered, others) = all.partition(|file| may_lie_below(file, path));

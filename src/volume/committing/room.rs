@@ -237,7 +237,11 @@ pub(crate) fn require_write_room(volume: &Volume, len: u64, end: u64) -> VolumeR
     let bytes = copies * len + CHANGE_BYTES;
     let claimed = claim_disk_room(volume, purpose, bytes);
     // The commit of the half-written file frees a little room, which must not end the warning.
-    claimed.inspect_err(|_| reserve.note_refused_write(purpose, bytes + PACKED_BYTES_MAX))
+    claimed.inspect_err(|_| reserve.note_refused_write(purpose, bytes + PACKED_BYTES_MAX))?;
+
+    // A program that creates and deletes names for ever must not hold up the commit of accepted writes.
+    volume.last_deletion_ms.store(0, Ordering::Relaxed);
+    Ok(())
 }
 
 /// Fails if the copy of a file has taken the room that commits need. The caller then drops the copy. No claim can

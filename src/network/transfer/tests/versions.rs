@@ -1,5 +1,6 @@
 //! Tests with successive versions of a file.
 
+use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 
 use testkit::noise;
@@ -99,9 +100,10 @@ async fn concurrent_versions_share_downloaded_chunks() {
     })
     .await;
     let came = b.transfers.status().bytes_done;
-    // A chunk is downloaded twice only if requested for a second version while in flight.
-    let most = (48 + 2 * 9) << 20;
-    assert!(came < most, "{came} bytes came");
+    let chunks = all.iter().flat_map(|(file, _)| &file.chunks);
+    let distinct: HashMap<_, _> = chunks.map(|chunk| (chunk.id, chunk.len)).collect();
+    let most: u64 = distinct.into_values().map(u64::from).sum();
+    assert!(came <= most, "{came} bytes came for {most}");
     until("it is ripe", || b.container(&all[2].0).is_some()).await;
     assert!(b.container(&all[2].0) == Some(bytes));
 }

@@ -12,6 +12,7 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::ProgressSender;
 use cellfs_model::history::HistoryError;
 use cellfs_volume::Volume;
+use cellfs_volume::committing::mapped_stores::report_lost_stores;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::history::view::View;
 use tokio::time::Instant;
@@ -160,6 +161,9 @@ fn commit_writes(
     };
     if !path.is_root() {
         committed = committed.and_then(|()| volume.commit_open_files());
+    }
+    if !spares_saves {
+        committed = committed.and_then(|()| report_lost_stores(volume, path));
     }
     committed.map_err(|error| {
         CommandError::failed(format!("cannot commit the writes: {error}")).hint("cellfs status")
