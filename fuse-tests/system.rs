@@ -4,6 +4,7 @@
 mod calls;
 mod disks;
 mod fstab;
+mod levels;
 mod mounting;
 mod synchronous;
 

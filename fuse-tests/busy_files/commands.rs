@@ -341,3 +341,49 @@ fn a_busy_file_that_replaces_another_keeps_its_last_version_meanwhile() {
     assert!(other.at("vm.img.new").exists());
     assert_eq!(other.read("vm.img"), "old");
 }
+
+#[slow]
+#[needs::fuse]
+#[needs::linux(6, 9)]
+#[needs::programs("mkfs.ext4")]
+#[test]
+fn sync_covers_a_busy_file_whose_directory_another_node_has_moved() {
+    let lab = TestCluster::new();
+    let [node, other] = start_pair_on(&lab, "ext4");
+    for dir in ["images", "archive"] {
+        fs::create_dir(node.at(dir)).expect("created");
+    }
+    write_image(&node, "images/vm.img", SIZES[1]);
+    let _writer = make_endless(&node, "images/vm.img");
+    wait_until(SOON, || other.at("images/vm.img").exists(), || other.log());
+
+    fs::rename(other.at("images"), other.at("archive/images")).expect("renamed");
+    wait_until(SOON, || !node.at("images").exists(), || node.log());
+    let sync = ["sync", "--volume", "cell", "archive", "--level", "1"];
+    assert_fails(&node, &sync, "vm.img is not committed");
+}
+
+#[slow]
+#[needs::fuse]
+#[needs::linux(6, 9)]
+#[needs::programs("mkfs.ext4")]
+#[test]
+fn a_busy_file_keeps_its_writes_when_a_client_renames_it_over_another() {
+    let lab = TestCluster::new();
+    let [node, other] = start_pair_on(&lab, "ext4");
+    node.write("target", "old");
+    write_image(&node, "vm.img", SIZES[1]);
+    let writer = make_endless(&node, "vm.img");
+    let token = url_token_header(&node, &["--write"]);
+    let route = "/v1/files/cell/vm.img?rename-to=target";
+    let (status, _) = fetch_route(&node, route, &["-H", &token, "-X", "POST"]);
+    assert!((200..300).contains(&status), "{status}");
+
+    let image = open_for_writing(&node, "vm.img");
+    drop(writer);
+    image.set_len(0).expect("emptied");
+    image.write_all_at(b"last", 0).expect("written");
+    drop(image);
+    other.wait_for("target", "last");
+    assert!(!other.at("vm.img").exists());
+}

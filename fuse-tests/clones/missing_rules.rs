@@ -83,3 +83,24 @@ fn a_pattern_that_follows_a_push_does_not_release_the_file_that_stays() {
     node.write(".gitignore", "# nothing\n");
     assert!(pull(&node, &work).contains("old/.env"));
 }
+
+#[needs::fuse]
+#[test]
+fn a_pattern_that_moves_into_another_file_does_not_release_the_file_that_stays() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    write(node.dir(), ".gitignore", "/old/.env\n");
+    write(node.dir(), "old/main", "text");
+    write(node.dir(), "old/.env", "SECRET");
+    let work = clone(&lab, &node, "work");
+    sh(
+        &work,
+        "mkdir old/v1; mv old/main old/v1; echo .env >old/v1/.gitignore; : >.gitignore",
+    );
+    push(&work);
+
+    assert!(!pull(&node, &work).contains(".env"));
+    assert!(find_warning(&node).contains("old/.env"));
+    node.write(".gitignore", "# nothing\n");
+    assert!(pull(&node, &work).contains("old/.env"));
+}

@@ -1,5 +1,9 @@
 //! The tests of real programs and of mappings, on fresh nodes of an ordinary user. Such nodes have no passthrough.
 
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+
 use super::as_ordinary_user;
 use crate::passthrough::{bits, mapped};
 use crate::{arrival, programs};
@@ -94,4 +98,26 @@ fn a_time_that_is_set_outlasts_earlier_stores() {
 #[test]
 fn a_truncating_open_does_not_wait_for_absent_content() {
     as_ordinary_user(arrival::a_truncating_open_does_not_wait_for_absent_content);
+}
+
+#[needs::fuse]
+#[test]
+fn descriptors_of_local_paths_outlast_a_restart_and_a_removal() {
+    as_ordinary_user(|| {
+        let lab = harness::TestCluster::new();
+        let node = lab.first("a");
+        node.write(".cellfsignore", "local/\n");
+        fs::create_dir_all(node.at("local/dir")).expect("created");
+        let mut options = File::options();
+        options.write(true).create_new(true).mode(0o444);
+        let mut pack = options.open(node.at("local/pack")).expect("created");
+        node.cli(&["node", "restart"]);
+        pack.write_all(b"text").expect("written");
+        assert_eq!(node.read("local/pack"), "text");
+        assert_eq!(pack.metadata().expect("read").mode() & 0o777, 0o444);
+
+        let dir = File::open(node.at("local/dir")).expect("opened");
+        fs::remove_dir(node.at("local/dir")).expect("removed");
+        dir.sync_all().expect("synced");
+    });
 }

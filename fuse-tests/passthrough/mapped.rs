@@ -367,3 +367,38 @@ fn sync_of_a_path_covers_a_mapped_file_that_another_node_has_changed() {
     let has_store = || b.read("d/data").starts_with("STORED");
     wait_until(SOON, has_store, || b.read("d/data"));
 }
+
+#[needs::fuse]
+#[test]
+fn sync_of_a_path_covers_a_mapped_file_whose_directory_another_node_has_moved() {
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    for dir in ["d", "e"] {
+        fs::create_dir(a.at(dir)).expect("created");
+    }
+    a.write("d/data", "......");
+    a.cli(&["sync"]);
+    let mut program = FileProcess::with(&a.at("d/data"), "both");
+    program.run("map m f");
+    b.wait_for("d/data", "......");
+    fs::rename(b.at("d"), b.at("e/d")).expect("renamed");
+    wait_until(SOON, || !a.at("d").exists(), || a.log());
+
+    program.run("store m 0 STORED");
+    a.cli(&["sync", &a.at("e").to_string_lossy()]);
+    let _stopped = a.kill();
+    b.wait_for("e/d/data", "STORED");
+}
+
+#[needs::fuse]
+#[test]
+fn an_orderly_stop_keeps_the_stores_to_a_mapped_file() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    node.write("data", "......");
+    node.wait_committed();
+    let mut program = FileProcess::with(&node.at("data"), "both");
+    program.run("map m f");
+    program.run("store m 0 STORED");
+    assert_eq!(node.stop().start().read("data"), "STORED");
+}

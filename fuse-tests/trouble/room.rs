@@ -5,6 +5,7 @@ mod large_files;
 
 use std::fs;
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use harness::observers::{fetch_route, url_token_header};
@@ -465,4 +466,31 @@ fn a_program_that_deletes_for_ever_holds_up_no_commit_on_a_nearly_full_disk() {
         b.at("letter").exists()
     };
     wait_until(SOON, has_arrived, || "the letter stays".to_owned());
+}
+
+#[needs::fuse]
+#[test]
+fn the_bytes_of_a_refused_write_leave_the_folder() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "a");
+    let a = lab.node("a").start();
+    let old = vec![b'o'; 40_000];
+    a.write("data", &old);
+    a.cli(&["sync"]);
+    let file = fs::File::options()
+        .read(true)
+        .write(true)
+        .open(a.at("data"));
+    let mut file = file.expect("opened");
+    fill_from_outside(&disk);
+    let refuses_writes = || fs::write(a.at("probe"), "").is_err();
+    wait_until(SOON, refuses_writes, || "the disk has room".to_owned());
+
+    file.write_all(&[b'n'; 32 << 10]).expect_err("refused");
+    let mut read = vec![0; old.len()];
+    let is_old = || {
+        file.read_exact_at(&mut read, 0).expect("read");
+        read == old
+    };
+    wait_until(SOON, is_old, || "the refused bytes stay".to_owned());
 }

@@ -5,6 +5,7 @@
 pub mod blobs;
 pub(crate) mod chunk_spool;
 pub(crate) mod container_loan;
+mod current_paths;
 pub(crate) mod database_table;
 pub mod entry_class;
 pub(crate) mod git_gate;

@@ -1,5 +1,6 @@
 //! Steps whose outcome depends on a moment: a question right after a write, an outage, or a kill.
 
+use std::path::Path;
 use std::time::Duration;
 
 use harness::SOON;
@@ -31,6 +32,12 @@ const LINK_DIRECTORY: &str = ".links";
 pub(super) fn write_and_ask(cell: &mut Cell, step: &Step) -> StepResult {
     require(!cell.has_ordered)?;
     settle(cell)?;
+    // A restore can bring back the rule with which `write-blob` keeps a file in git.
+    let attributes = Path::new(step.word(1)).with_file_name(".gitattributes");
+    let rules = cell
+        .folder(step.node(0))
+        .read(&attributes.to_string_lossy(), BUSY_TIME);
+    require(!String::from_utf8_lossy(&rules.stdout).contains("large="))?;
     (0..QUESTIONS).try_for_each(|_| write_and_ask_once(cell, step))
 }
 

@@ -12,9 +12,11 @@ use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::container;
 use cellfs_base::dead_mount;
 use cellfs_base::mount_options::MountOptions;
+use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
 use cellfs_base::{mount_table, sys};
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_volume::committing::mapped_stores;
 use cellfs_volume::fs::{CallerCredentials, VolumeFs};
 use cellfs_volume::inodes::inode::InodeNumber;
 use cellfs_volume::inodes::locks::FileLock;
@@ -335,6 +337,12 @@ impl FuseMount {
     /// # Errors
     /// Fails if `umount2` fails.
     pub fn unmount(self) -> io::Result<()> {
+        // The kernel would send these stores only later, when the node may have stopped.
+        if self.is_alive()
+            && let Err(error) = mapped_stores::collect(&self.volume, VolumePath::ROOT)
+        {
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot collect the stores to mapped files");
+        }
         let done = if self.is_alive() && self.is_attached() {
             detach(&self.dir)
         } else {

@@ -53,8 +53,13 @@ impl FuseAdapter {
 
     /// Drops the cached pages from an offset on. The kernel first writes back those that programs have stored to.
     pub(super) fn invalidate_from(&self, ino: u64, offset: i64) {
+        self.invalidate_range(ino, offset, 0);
+    }
+
+    /// A length of 0 reaches to the end of the file.
+    fn invalidate_range(&self, ino: u64, offset: i64, len: i64) {
         if let Some(kernel) = self.shared.pages.get()
-            && let Err(error) = kernel.inval_inode(INodeNo(ino), offset, 0)
+            && let Err(error) = kernel.inval_inode(INodeNo(ino), offset, len)
         {
             tracing::debug!(ino, %error, "the kernel refused an invalidation");
         }
@@ -115,15 +120,30 @@ impl FuseAdapter {
         Ok(written)
     }
 
+    /// Drops the pages of a write that has failed. The kernel fills them before it asks the node.
+    fn forget_refused_bytes(&self, request: WriteRequest, len: usize) {
+        let ino = request.ino;
+        if request.is_writeback() {
+            return note_lost_stores(self.fs.volume(), ino);
+        }
+        let offset = i64::try_from(request.offset).unwrap_or(0);
+        let len = i64::try_from(len).unwrap_or(0);
+        let thread = RequestingThread::default();
+        self.defer(&self.shared.appenders, thread, move |this, admitted| {
+            // A rejected job runs on the adapter's thread.
+            if admitted.is_ok() {
+                this.invalidate_range(ino, offset, len);
+            }
+        });
+    }
+
     pub(super) fn serve_write(&self, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
         let ino = request.ino;
-        let of_mapping = request.is_writeback().then(|| self.fs.volume().clone());
-        let finish = move |result: FsResult<u32>| match result {
+        let len = data.len();
+        let finish = move |this: &Self, result: FsResult<u32>| match result {
             Ok(n) => reply.written(n),
             Err(e) => {
-                if let Some(volume) = of_mapping {
-                    note_lost_stores(&volume, ino);
-                }
+                this.forget_refused_bytes(request, len);
                 reply.error(fail("write", ino, &e));
             }
         };
@@ -139,11 +159,11 @@ impl FuseAdapter {
             let data = data.to_vec();
             return self.run_change(thread, ino, Some(ino), move |this, admitted| {
                 let cleared = admitted.and_then(|()| this.end_privileges(ino, ids));
-                finish(cleared.and_then(|()| request.apply(&this.fs, &data)));
+                finish(this, cleared.and_then(|()| request.apply(&this.fs, &data)));
             });
         }
         if let Err(e) = self.end_privileges(ino, ids) {
-            return finish(Err(e));
+            return finish(self, Err(e));
         }
 
         let is_direct = matches!(
@@ -156,14 +176,14 @@ impl FuseAdapter {
             let result = request.apply(&self.fs, data);
             // A program that opens the file from now on reads the new bytes.
             if self.fs.has_had_one_open(ino) {
-                return finish(result);
+                return finish(self, result);
             }
             return self.defer(
                 &self.shared.appenders,
                 RequestingThread::default(),
                 move |this, _| {
                     this.invalidate_from(ino, i64::try_from(request.offset).unwrap_or(0));
-                    finish(result);
+                    finish(this, result);
                 },
             );
         }
@@ -171,7 +191,7 @@ impl FuseAdapter {
         let pool = match (self.fs.may_need_fetch(ino), is_uncached) {
             (true, _) => &self.shared.waiters,
             (false, true) => &self.shared.appenders,
-            (false, false) => return finish(request.apply(&self.fs, data)),
+            (false, false) => return finish(self, request.apply(&self.fs, data)),
         };
         let data = data.to_vec();
         self.defer(pool, thread, move |this, may| {
@@ -180,7 +200,7 @@ impl FuseAdapter {
                 // A reader may have cached the last page, with zeros where the new bytes are.
                 this.invalidate_from(ino, i64::try_from(request.offset).unwrap_or(0));
             }
-            finish(result);
+            finish(this, result);
         });
     }
 }

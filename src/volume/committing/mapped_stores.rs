@@ -18,19 +18,24 @@ use crate::{Volume, VolumeResult};
 const CLAIMED_BYTES_MAX: u64 = 8 << 20;
 const WARNING_TOPIC: &str = "lost stores";
 
-/// Collects the stores to the files at or below `path`. Fails if those of some file may be missing.
-pub(super) fn collect(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
+/// Collects the stores to the files at or below `path`.
+///
+/// # Errors
+/// Fails if the volume takes no writes, or has no room for them.
+pub fn collect(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
     for mount in volume.mounts.list_close_sources() {
         for ino in mount.list_mappable_files() {
             let table = volume.lock();
             let Some(inode) = table.inodes.get(&ino) else {
                 continue;
             };
-            let file = table.list_paths(inode).pop().unwrap_or_default();
-            let is_covered = may_lie_below(&file, path) || inode.has_other_names();
-            if inode.removed || inode.writers == 0 || !is_covered {
+            if inode.writers == 0 {
                 continue;
             }
+            let paths = table.list_paths(inode)?;
+            let Some(file) = paths.into_iter().find(|file| file.starts_with(path)) else {
+                continue;
+            };
             let bytes = inode.data.len().saturating_mul(3).min(CLAIMED_BYTES_MAX);
             drop(table);
 
@@ -63,11 +68,14 @@ pub fn note_lost_stores(volume: &Volume, ino: InodeNumber) {
     let Some(inode) = table.inodes.get(&ino).filter(|inode| !inode.removed) else {
         return;
     };
-    let file = table.list_paths(inode).pop().unwrap_or_default();
+    let paths = table
+        .list_paths(inode)
+        .ok()
+        .filter(|paths| !paths.is_empty());
     drop(table);
 
     let mut lost = lock(&volume.mounts.lost_stores);
-    lost.insert(file);
+    lost.extend(paths.unwrap_or_else(|| vec![VolumePath::default()]));
     volume.warnings().set(WARNING_TOPIC, describe_loss(&lost));
     drop(lost);
     // Readers must not see bytes that no version has.

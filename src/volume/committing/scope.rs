@@ -3,19 +3,16 @@
 //! Invariant: in doubt a change counts, which costs only a wait. Pure except for reading records. Threads: any, under the lock
 //! of the inode table.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Bound;
 
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::record::RecordStore;
-use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::FileKind;
 
 use super::plan::dependencies::placed_file;
-use crate::history::paths::path_in_state;
 use crate::inodes::inode::{InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::uncommitted::PendingName;
@@ -58,53 +55,46 @@ impl<'a> PathScope<'a> {
 }
 
 impl InodeTable {
-    fn is_name_in_scope(&self, scope: &PathScope<'_>, dir: InodeNumber, name: &EntryName) -> bool {
-        scope.depends_on(&VolumePath::from_names(&self.path_of(dir)), name)
-    }
-
     fn is_inode_in_scope(&self, scope: &PathScope<'_>, inode: &VolumeInode) -> bool {
-        // Every new entry changes the time of its directory, which readers further down never see.
-        if inode.kind == FileKind::Dir {
-            return scope.contains(VolumePath::from_names(&self.path_of(inode.ino)).as_bytes());
-        }
-        // The table lacks the hard links that no program has looked up, and the name of a file that
-        // another node replaced during the write.
-        let known_names = inode.places().count();
-        let has_unknown_name = known_names < inode.link_count.max(1) as usize;
-        !inode.removed
-            && (has_unknown_name
-                || inode
-                    .places()
-                    .any(|(dir, name)| self.is_name_in_scope(scope, dir, name))
-                || self.has_moved_into(scope, inode))
-    }
-
-    /// Returns whether a rename from elsewhere has put a file into the scope. The inode keeps its old name until its
-    /// writes are committed, and they will then appear under the new one.
-    fn has_moved_into(&self, scope: &PathScope<'_>, inode: &VolumeInode) -> bool {
-        let is_behind = |place: &(InodeNumber, EntryName)| self.stale.contains(place);
-        if !inode.place.as_ref().is_some_and(is_behind) {
-            return false;
-        }
-        let cache = TrieCache::default();
-        let records = RecordStore::new(&*self.view.stage, &cache);
-        match path_in_state(records, &self.view.state, inode.id()) {
-            Ok(path) => path.is_some_and(|path| scope.contains(&path)),
-            Err(_) => true,
-        }
+        let is_in_scope = |path: &VolumePath| {
+            // Every new entry changes the time of its directory, which readers further down never see.
+            if inode.kind == FileKind::Dir {
+                return scope.contains(path.as_bytes());
+            }
+            let names = path.names();
+            let place = names.split_last();
+            place.is_none_or(|(name, dir)| scope.depends_on(&VolumePath::from_names(dir), name))
+        };
+        // A file that another node has replaced during the write may become a conflict copy, whose name is not known yet.
+        let is_displaced = inode.kind != FileKind::Dir && inode.place.is_none() && !inode.removed;
+        let paths = self.list_paths(inode).ok();
+        is_displaced || paths.is_none_or(|paths| paths.iter().any(is_in_scope))
     }
 
     /// Returns the uncommitted journal entries that have changed a selected name.
-    fn entries_with_name(&self, is_selected: impl Fn(&PendingName) -> bool) -> HashSet<u64> {
+    fn entries_with_name(&self, mut is_selected: impl FnMut(&PendingName) -> bool) -> HashSet<u64> {
         let entries = self.uncommitted.names().iter();
         entries
-            .filter(|(_, names)| names.iter().any(&is_selected))
+            .filter(|(_, names)| names.iter().any(&mut is_selected))
             .map(|(entry, _)| *entry)
             .collect()
     }
 
     fn entries_in_scope(&self, scope: &PathScope<'_>) -> HashSet<u64> {
-        self.entries_with_name(|changed| self.is_name_in_scope(scope, changed.dir, &changed.name))
+        let list_paths = |dir| match self.inodes.get(&dir).filter(|dir| !dir.removed) {
+            Some(dir) => self.list_paths(dir).ok(),
+            None => Some(vec![VolumePath::ROOT.clone()]),
+        };
+        let mut directories = HashMap::new();
+        self.entries_with_name(|changed| {
+            let paths = directories
+                .entry(changed.dir)
+                .or_insert_with(|| list_paths(changed.dir));
+            let has_name = |dir: &VolumePath| scope.depends_on(dir, &changed.name);
+            paths
+                .as_ref()
+                .is_none_or(|paths| paths.iter().any(has_name))
+        })
     }
 
     fn files_of_entries(&self, entries: &HashSet<u64>) -> HashSet<FileId> {

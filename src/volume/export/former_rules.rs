@@ -23,7 +23,7 @@ pub(super) struct FormerIgnoreFile {
     /// The number of names that lead to its directory.
     pub(super) depth: usize,
     /// A successor that releases nothing. It took the place when this one moved away, as when two directories swap,
-    /// or it has a pattern for another directory.
+    /// or it came with the replacement of a pattern for a path.
     stand_in: Option<Oid>,
 }
 
@@ -85,12 +85,16 @@ impl DirectoryWithRules {
         let mut files = Vec::new();
         for (depth, (old, new)) in self.ignore_files.iter().zip(&next.ignore_files).enumerate() {
             let Some(old) = old else { continue };
-            let mut stand_in = new.filter(|new| new != old);
-            if let Some(new) = stand_in.filter(|_| !arrived.contains(old)) {
-                let old_text = objects.get(old, ObjectKind::Blob)?;
-                let new_text = objects.get(&new, ObjectKind::Blob)?;
-                stand_in = redirects_pattern(&old_text, &new_text).then_some(new);
-            }
+            let stand_in = match new.filter(|new| new != old) {
+                Some(new) if arrived.contains(old) => Some(new).filter(|id| !id.is_empty_blob()),
+                Some(new) => {
+                    let old_text = objects.get(old, ObjectKind::Blob)?;
+                    let new_text = objects.get(&new, ObjectKind::Blob)?;
+                    let has_other_rules = arrived.iter().any(|id| *id != new);
+                    replaces_path_pattern(&old_text, &new_text, has_other_rules).then_some(new)
+                }
+                None => None,
+            };
             files.push(FormerIgnoreFile { depth, stand_in });
         }
         Ok(files)
@@ -101,34 +105,29 @@ impl DirectoryWithRules {
         let depth = self.ignore_files.len() - 1;
         FormerIgnoreFile {
             depth,
-            stand_in: self.ignore_files[depth],
+            stand_in: self.ignore_files[depth].filter(|id| !id.is_empty_blob()),
         }
     }
 
     /// Whether nobody has written a `.gitignore` in the place of a former one.
     pub(super) fn lacks(&self, former: FormerIgnoreFile) -> bool {
-        self.ignore_files[former.depth]
-            .is_none_or(|id| Some(id) == former.stand_in && !id.is_empty_blob())
+        self.ignore_files[former.depth].is_none_or(|id| Some(id) == former.stand_in)
     }
 }
 
-/// Whether an edit gives a pattern another directory, as from `/old/.env` to `/new/.env`. Its author expects the files
-/// to be there, and has not asked to publish those that have stayed behind.
-fn redirects_pattern(old: &[u8], new: &[u8]) -> bool {
+/// Whether an edit removes a pattern for a path, such as `/old/.env`, and comes with a new pattern, here or in another file.
+/// Its author may expect the files at the new place, and has not asked to publish those that have stayed behind.
+fn replaces_path_pattern(old: &[u8], new: &[u8], has_other_rules: bool) -> bool {
     fn list_patterns(text: &[u8]) -> HashSet<&[u8]> {
         let lines = text.lines().filter(|line| !line.starts_with(b"#"));
-        let patterns = lines.map(|line| line.trim_with(|letter| matches!(letter, '/' | ' ')));
-        patterns.collect()
+        let patterns = lines.map(|line| line.trim_end_with(|letter| matches!(letter, '/' | ' ')));
+        patterns.filter(|pattern| !pattern.is_empty()).collect()
     }
 
     let [before, after] = [old, new].map(list_patterns);
-    let added = after.difference(&before);
-    let added_names =
-        HashSet::<&[u8]>::from_iter(added.filter_map(|new| new.rsplit_str("/").next()));
-    let removed = before.difference(&after);
-    removed
-        .filter_map(|pattern| pattern.rsplit_once_str("/"))
-        .any(|(_, name)| added_names.contains(name))
+    let has_new_pattern = has_other_rules || !after.is_subset(&before);
+    let mut removed = before.difference(&after);
+    has_new_pattern && removed.any(|pattern| pattern.contains(&b'/'))
 }
 
 fn is_unnamed(rules: &DirectoryRules, name: &[u8]) -> bool {
@@ -207,21 +206,26 @@ pub(super) fn diff_rule_files(
 
 #[cfg(test)]
 mod tests {
-    use super::redirects_pattern;
+    use super::replaces_path_pattern;
 
     #[test]
-    fn only_a_new_directory_redirects_a_pattern() {
+    fn a_pattern_for_a_path_is_replaced_only_beside_a_new_pattern() {
         for (old, new, expected) in [
             ("/old/.env", "/new/.env", true),
             ("x\nold/keys/\r\n", "old/v1/keys/\nx", true),
             ("/old/*.key", "/*.key", true),
             ("/old/.env", "# /old/.env", false),
             ("/old/.env\n/new/.env", "/new/.env", false),
-            ("/old/.env", "/old/.key", false),
+            ("/old/", "/new/", true),
+            ("/old/.env", "/new/.env*", true),
+            ("/conf/keys/", "/conf/secrets/", true),
+            ("/old/.env", "\n", false),
+            ("build/", "dist/", false),
             ("*.log", "/logs/*.log", false),
         ] {
-            let redirects = redirects_pattern(old.as_bytes(), new.as_bytes());
-            assert_eq!(redirects, expected, "{old} to {new}");
+            let replaces = replaces_path_pattern(old.as_bytes(), new.as_bytes(), false);
+            assert_eq!(replaces, expected, "{old} to {new}");
         }
+        assert!(replaces_path_pattern(b"/old/.env", b"", true));
     }
 }

@@ -28,9 +28,14 @@ const ATTRIBUTE: &str = "level";
 /// those, so nothing else limits the paths to which their trees expand.
 const REF_PATH_BYTES_MAX: usize = 32 << 20;
 
+/// Returns whether some `.gitattributes` files may give a path a level.
+pub(crate) fn has_level_rule(files: &[GitAttributesFile]) -> bool {
+    files.iter().any(|file| file.bytes.contains_str("level="))
+}
+
 /// Returns the level that some `.gitattributes` files give a path. An invalid level counts as none.
 pub(crate) fn level_in(files: &[GitAttributesFile], path: &[u8]) -> Option<ConsistencyLevel> {
-    if !files.iter().any(|file| file.bytes.contains_str("level=")) {
+    if !has_level_rule(files) {
         return None;
     }
     let text = attributes::value(files, path, ATTRIBUTE)?;

@@ -260,7 +260,7 @@ pub struct VolumeInode {
     pub removed: bool,
     /// Time of creation through a mount, in milliseconds since 1970, or 0 for a file from the view.
     pub created_ms: u64,
-    /// A rename or a link has put this new file into place, and no `fsync` of its directory has reached a level since.
+    /// A rename or a link has put this new entry into place, and no `fsync` of its directory has reached a level since.
     #[serde(skip)]
     pub is_unconfirmed: bool,
     /// FUSE lookup count, summed over the mounts.
@@ -277,9 +277,10 @@ pub struct VolumeInode {
 }
 
 impl VolumeInode {
-    /// Makes the next `fsync` of its directory cover the content, if this is a new file.
+    /// Makes the next `fsync` of its directory cover the content, if this is a new file or directory.
     pub fn note_new_name(&mut self) {
-        self.is_unconfirmed = self.kind == FileKind::File && self.created_ms > 0;
+        self.is_unconfirmed =
+            matches!(self.kind, FileKind::File | FileKind::Dir) && self.created_ms > 0;
     }
 
     /// Returns an unused inode for a view entry, without a name and without content.

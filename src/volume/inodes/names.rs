@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
-use cellfs_base::path::VolumePath;
 use cellfs_model::merge::visible::{self, EntryRole, VersionRef, VisibleEntry};
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::model::FileKind;
@@ -114,18 +113,6 @@ impl InodeTable {
         }
         out.reverse();
         out
-    }
-
-    /// Returns the known paths of an inode, or its last one if another node has taken that.
-    #[must_use]
-    pub fn list_paths(&self, inode: &VolumeInode) -> Vec<VolumePath> {
-        let mut places = Vec::from_iter(inode.places());
-        if places.is_empty() {
-            let dir = inode.shown.parents.iter().find_map(|id| self.by_id.get(id));
-            places.extend(dir.map(|dir| (*dir, &inode.shown.name)));
-        }
-        let join = |(dir, name)| VolumePath::from_names(&self.path_of(dir)).join(name);
-        places.into_iter().map(join).collect()
     }
 
     /// Lists a directory, sorted by name.

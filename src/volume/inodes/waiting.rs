@@ -13,7 +13,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 
 use super::save_names::is_temporary_name;
-use crate::inodes::inode::InodeNumber;
+use crate::inodes::inode::{InodeNumber, ROOT_INO};
 use crate::inodes::inode_table::InodeTable;
 
 /// Leaves the worker time to start the commit within one second.
@@ -243,6 +243,10 @@ impl InodeTable {
     /// Ends the waits that an `fsync` of a file or directory promises to other nodes.
     pub(crate) fn end_waits_for_fsync(&mut self, ino: InodeNumber) {
         let synced = self.path_of(ino);
+        // An inode that has lost its name is not the root.
+        if synced.is_empty() && ino != ROOT_INO {
+            return;
+        }
         self.end_waits(|names, wait| {
             let below = names.strip_prefix(synced.as_slice());
             wait.reason != WaitReason::ForLocalName && below.is_some_and(|below| below.len() <= 1)

@@ -4,16 +4,29 @@
 //! open on demand, so a restart needs to pass none. Threads: any.
 
 use std::fs::{self, File};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 
 use cellfs_base::io_error::if_present;
 use cellfs_base::sync::lock;
 use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 
 use super::{LocalInodeTable, LocalParent, LocalTree, local_error};
 use crate::VolumeResult;
+use crate::error::VolumeError;
 use crate::inodes::inode::InodeNumber;
+
+/// Opens a file for a handle from before a restart. Its mode may forbid that by now, as for a pack that git writes.
+fn open_despite_mode(path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
+    let mode = Mode::from_raw_mode(rustix::fs::lstat(path)?.st_mode);
+    rustix::fs::chmod(path, mode | Mode::RUSR | Mode::WUSR)?;
+    let opened = rustix::fs::open(path, flags, Mode::empty());
+    rustix::fs::chmod(path, mode)?;
+    opened
+}
 
 impl LocalTree {
     /// Counts an open handle, and returns the descriptor for the handle.
@@ -60,9 +73,13 @@ impl LocalTree {
         // Without `WRONLY`, the access mode is `RDONLY`.
         let mut flags = OFlags::NOFOLLOW | OFlags::CLOEXEC;
         flags.set(OFlags::WRONLY, write);
-        let opened = rustix::fs::open(self.inode_path(table, ino)?, flags, Mode::empty());
-        let file = Arc::new(File::from(opened.map_err(local_error)?));
+        let path = self.inode_path(table, ino)?;
         let inode = table.inode_mut(ino)?;
+        let opened = match rustix::fs::open(&path, flags, Mode::empty()) {
+            Err(Errno::ACCESS) if inode.opens > 0 => open_despite_mode(&path, flags),
+            opened => opened,
+        };
+        let file = Arc::new(File::from(opened.map_err(local_error)?));
         if inode.opens > 0 {
             *inode.descriptor_mut(write) = Some(file.clone());
         }
@@ -127,7 +144,12 @@ impl LocalTree {
     pub fn sync_dir(&self, dir: LocalParent) -> VolumeResult<()> {
         let opened = {
             let table = lock(&self.table);
-            [self.parent_path(&table, dir)?, self.root.clone()].map(File::open)
+            let path = match self.parent_path(&table, dir) {
+                // The directory has been removed.
+                Err(VolumeError::NotFound) => return Ok(()),
+                path => path?,
+            };
+            [path, self.root.clone()].map(File::open)
         };
         for dir in opened {
             let synced = if_present(dir.and_then(|dir| dir.sync_all()));

@@ -67,7 +67,8 @@ fn list_files(volume: &Volume) -> Vec<UnfinishedFile> {
         if may_change && !inode.removed && !table.waiting.holds(inode.ino, now) {
             files.push(UnfinishedFile {
                 ino: inode.ino,
-                paths: table.list_paths(inode),
+                // A view that cannot be read makes the command fail anyway.
+                paths: table.list_paths(inode).unwrap_or_default(),
                 uncommitted: is_dirty.then(|| inode.data.clone()),
                 has_committed_content: !inode.is_new && inode.shown.blob != empty,
             });
@@ -84,7 +85,7 @@ fn unlink_if_dropped(volume: &Volume, file: &UnfinishedFile) -> VolumeResult<()>
         return Ok(());
     };
     let has_moved = table
-        .list_paths(inode)
+        .list_paths(inode)?
         .iter()
         .any(|path| !file.paths.contains(path));
     if inode.removed || has_moved || inode.lease.is_some() {

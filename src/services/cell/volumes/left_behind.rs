@@ -31,7 +31,7 @@ fn describe_orphans(volume: &Volume) -> Option<String> {
     }
     Some(format!(
         "volume {name}: these files stay out of clones, because their .gitignore was removed or \
-         moved away, or now names another directory: {list}. Meanwhile, removing a pattern releases no \
+         moved away, or now names another path: {list}. Meanwhile, removing a pattern releases no \
          other file. Remove them, or name them in a .gitignore before you move them. To publish them, \
          create or edit {example} without their patterns"
     ))

@@ -147,6 +147,10 @@ impl SavePlanner<'_> {
         let Some(place) = place.filter(|_| intent::is_plain_file(upload)) else {
             return Ok(None);
         };
+        // The uncommitted writes of a busy file must follow it to its new name.
+        if self.volume.lock().writer_of(upload.id()).is_some() {
+            return Ok(None);
+        }
         let age_ms = clock::now_ms().saturating_sub(place.stamp.hlc.wall_ms());
         let candidate = SaveCandidate {
             name: upload.name.as_bytes(),
