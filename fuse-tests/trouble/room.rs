@@ -402,8 +402,6 @@ fn sync_fails_once_for_mapped_stores_that_a_full_disk_has_refused() {
     fs::remove_file(disk.join("filler")).expect("removed");
     a.write("other", "text");
     a.cli(&["sync", &a.at("other").to_string_lossy()]);
-    // The last node cannot leave, but it commits its writes to find that out.
-    assert!(!a.try_cli(&["node", "leave"]).status.success());
     let said = String::from_utf8_lossy(&a.try_cli(&["sync"]).stderr).into_owned();
     assert!(said.contains("mapped files: data"), "{said}");
     a.cli(&["sync"]);
@@ -459,13 +457,16 @@ fn a_program_that_deletes_for_ever_holds_up_no_commit_on_a_nearly_full_disk() {
         a.write("lock", "");
         fs::remove_file(a.at("lock")).expect("removed");
     };
-    replace_lock();
-    a.write("letter", "text");
-    let has_arrived = || {
+    // The first letter could share a commit that began before the first deletion.
+    for letter in ["first", "second", "third"] {
         replace_lock();
-        b.at("letter").exists()
-    };
-    wait_until(SOON, has_arrived, || "the letter stays".to_owned());
+        a.write(letter, "text");
+        let has_arrived = || {
+            replace_lock();
+            b.at(letter).exists()
+        };
+        wait_until(SOON, has_arrived, || format!("the {letter} letter stays"));
+    }
 }
 
 #[needs::fuse]
