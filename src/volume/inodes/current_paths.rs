@@ -45,7 +45,8 @@ impl InodeTable {
         let mut paths = Vec::new();
         for (dir, name) in places {
             let names = names_from_root(dir, |id| self.place_of_directory(records, id))?;
-            paths.extend(names.map(|names| VolumePath::from_names(&names).join(&name)));
+            // Moves on two nodes can form a cycle, which only the next commit breaks.
+            paths.push(VolumePath::from_names(&names.unwrap_or_default()).join(&name));
         }
         paths.sort();
         paths.dedup();

@@ -126,9 +126,8 @@ impl LocalTree {
     /// # Errors
     /// Fails on an I/O error.
     pub fn sync_file(&self, ino: InodeNumber) -> VolumeResult<()> {
-        let file = self
-            .writable_file(ino)
-            .or_else(|_| self.readable_file(ino))?;
+        let writer = lock(&self.table).inode_mut(ino)?.writer.clone();
+        let file = writer.map_or_else(|| self.readable_file(ino), Ok)?;
         file.sync_all().map_err(local_error)?;
         let mut table = lock(&self.table);
         let inode = table.inode_mut(ino)?;
