@@ -308,7 +308,7 @@ fn a_file_stays_hidden_when_a_cut_removes_its_last_gitignore() {
     let list = |name| git(&clone(&lab, &node, name), &["ls-files", "app"]);
     assert_eq!(list("one"), "app/.gitignore");
     let warnings = node.status().warnings.join("\n");
-    assert!(warnings.contains("directory: app/.env."), "{warnings}");
+    assert!(warnings.contains("path: app/.env."), "{warnings}");
     commit(&node, "app/.gitignore", "");
     assert_eq!(list("two"), "app/.env\napp/.gitignore");
 }
