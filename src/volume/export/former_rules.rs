@@ -11,6 +11,7 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, TreeListing};
 use super::rules::DirectoryRules;
+use crate::rules::ignore::text::decode_rules;
 
 /// The names that lead from the root of a tree to a directory.
 pub(super) type DirectoryNames = Vec<Vec<u8>>;
@@ -124,7 +125,11 @@ fn replaces_path_pattern(old: &[u8], new: &[u8], has_other_rules: bool) -> bool 
         patterns.filter(|pattern| !pattern.is_empty()).collect()
     }
 
-    let [before, after] = [old, new].map(list_patterns);
+    // A file without readable patterns has withheld everything, until somebody writes it again.
+    let (Ok(old), Ok(new)) = (decode_rules(old), decode_rules(new)) else {
+        return false;
+    };
+    let [before, after] = [&*old, &*new].map(list_patterns);
     let has_new_pattern = has_other_rules || !after.is_subset(&before);
     let mut removed = before.difference(&after);
     has_new_pattern && removed.any(|pattern| pattern.contains(&b'/'))

@@ -14,6 +14,11 @@ async fn connect_pair() -> (TransferTestNode, TransferTestNode) {
 }
 
 async fn upload(from: &TransferTestNode, bytes: &[u8]) {
+    upload_after(from, bytes, || {}).await;
+}
+
+/// Calls `meanwhile` once the upload has begun, and before it has any chunk.
+async fn upload_after(from: &TransferTestNode, bytes: &[u8], meanwhile: impl FnOnce()) {
     let path = from.dir.path().join("written");
     let mut at = 0;
     std::fs::write(&path, bytes).unwrap();
@@ -24,13 +29,14 @@ async fn upload(from: &TransferTestNode, bytes: &[u8]) {
         PositionedChunk { index, at, chunk }
     };
     let (steps, hashed) = mpsc::channel(1);
+    let file = Arc::new(File::open(path).unwrap());
+    let transfers = from.transfers.clone();
+    let mut uploading = std::pin::pin!(transfers.upload_early(volume(), file, hashed));
+    assert!(futures::poll!(&mut uploading).is_pending());
+    meanwhile();
     steps.try_send(chunks.map(place).collect()).unwrap();
     drop(steps);
-    let file = Arc::new(File::open(path).unwrap());
-    from.transfers
-        .clone()
-        .upload_early(volume(), file, hashed)
-        .await;
+    uploading.await;
 }
 
 fn count_nameless_files(node: &TransferTestNode) -> usize {
@@ -90,10 +96,7 @@ async fn a_copy_of_stored_content_is_not_uploaded() {
 async fn a_commit_ends_the_upload() {
     let (a, b) = connect_pair().await;
     let bytes = noise(4, 1 << 20);
-    let mut uploading = std::pin::pin!(upload(&a, &bytes));
-    assert!(futures::poll!(&mut uploading).is_pending());
-    a.transfers.note_commit();
-    uploading.await;
+    upload_after(&a, &bytes, || a.transfers.note_commit()).await;
     assert_eq!(b.transfers.shared.received_bytes.load(Ordering::Relaxed), 0);
 }
 
