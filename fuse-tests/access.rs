@@ -1,6 +1,8 @@
 //! Tests of tokens, read-only members and `--before-accept`, with curl and git as clients.
 
 mod before_accept;
+mod link_ends;
+mod link_terms;
 mod links;
 mod read_only;
 mod scope;

@@ -1,6 +1,7 @@
 //! Several cells on one machine: sharing one folder, and what a directory remembers.
 
 mod directories;
+mod exposure;
 mod machine;
 
 use harness::TestCluster;
@@ -186,7 +187,7 @@ fn the_examples_of_the_guide_run() {
     let lab = TestCluster::new();
     let [ann, bob] = BareMachine::start_all(&lab, ["ann", "bob"]);
     let mut output = String::new();
-    for block in runnable_blocks(&read_page("operators/other-people.md")) {
+    for block in runnable_blocks(&read_page("guide/other-people.md")) {
         let machine = match block.lines().next() {
             Some("# On Ann's machine") => &ann,
             Some("# On Bob's machine") => &bob,

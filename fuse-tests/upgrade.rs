@@ -100,7 +100,7 @@ fn a_new_cell_refuses_an_older_program() {
     let lab = TestCluster::new();
     let node = lab.first("n1");
     let program = lab.path("older");
-    let formats = r#"{"disk": {"handed": 2, "content-dir": 1, "merge": 2}}"#;
+    let formats = r#"{"disk": {"handed": 2, "content-dir": 1, "merge": 3}}"#;
     fs::write(&program, format!("#!/bin/sh\necho '{formats}'\n")).expect("written");
     run(Command::new("chmod").arg("+x").arg(&program));
     let mut client = ControlClient::connect(node.state()).expect("it answers");
@@ -110,7 +110,7 @@ fn a_new_cell_refuses_an_older_program() {
     assert!(refusal.what.contains("too old for the cell's merge rules"));
 
     // No older release starts with this version of the file.
-    assert_eq!(fs::read(node.state().join("promises")).expect("read")[0], 3);
+    assert_eq!(fs::read(node.state().join("promises")).expect("read")[0], 4);
     assert!(node.cell().heads.is_empty(), "a new cell needs no commit");
 }
 

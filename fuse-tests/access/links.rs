@@ -12,24 +12,24 @@ use testkit::fresh_noise;
 
 use super::{assert_refused, clone_status, create_token, request};
 
-fn share(node: &RunningNode, path: &str, flags: &[&str]) -> String {
+pub(super) fn share(node: &RunningNode, path: &str, flags: &[&str]) -> String {
     node.cli(&[&["share", path, "--volume", "cell"], flags].concat())
 }
 
-fn secret_of(link: &str) -> &str {
+pub(super) fn secret_of(link: &str) -> &str {
     link.split('/')
         .find(|part| part.starts_with("cellfs_"))
         .expect("a secret")
 }
 
 /// Returns the same link with the address of another node.
-fn through(node: &RunningNode, link: &str) -> String {
+pub(super) fn through(node: &RunningNode, link: &str) -> String {
     let route = &link[link.find("/-/").expect("a route")..];
     format!("http://{}{route}", node.status().listen)
 }
 
 /// Returns the status and the body of a request without credentials.
-fn curl(url: &str, options: &[&str]) -> (u16, String) {
+pub(super) fn curl(url: &str, options: &[&str]) -> (u16, String) {
     let mut curl = Command::new("curl");
     curl.args([
         "-sSL",
@@ -44,7 +44,7 @@ fn curl(url: &str, options: &[&str]) -> (u16, String) {
     (status.parse().expect("a status"), body.to_owned())
 }
 
-fn text(path: &Path) -> &str {
+pub(super) fn text(path: &Path) -> &str {
     path.to_str().expect("a plain path")
 }
 

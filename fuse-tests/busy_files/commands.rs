@@ -17,12 +17,16 @@ const ENDLESS_BYTES: u64 = 2 << 30;
 fn make_busy(node: &RunningNode, name: &str) -> BusyWriter {
     // An `fsync` would hold up a program that calls `write`, and so give the file a rest.
     let writer = BusyWriter::start("store", &node.at(name));
+    wait_until_busy(node, name);
+    writer
+}
+
+fn wait_until_busy(node: &RunningNode, name: &str) {
     wait_until(
         SOON,
         || is_named_as_busy(node, name),
         || "status is silent".to_owned(),
     );
-    writer
 }
 
 fn open_for_writing(node: &RunningNode, name: &str) -> File {
@@ -43,11 +47,19 @@ fn make_endless(node: &RunningNode, name: &str) -> BusyWriter {
 
 /// Creates a busy file that has no version.
 fn create_endless(node: &RunningNode, name: &str) -> BusyWriter {
-    File::create(node.at(name))
-        .expect("created")
-        .set_len(ENDLESS_BYTES)
-        .expect("sparse");
-    make_busy(node, name)
+    // A close before the writer's first store would leave the file at rest, and the node would read all of it.
+    let file = File::create_new(node.at(name)).expect("created");
+    file.set_len(ENDLESS_BYTES).expect("sparse");
+    let writer = BusyWriter::start("store", &node.at(name));
+    let has_begun = || {
+        let mut first = [0];
+        file.read_exact_at(&mut first, 0).expect("read");
+        first != [0]
+    };
+    wait_until(SOON, has_begun, || "the writer is silent".to_owned());
+    drop(file);
+    wait_until_busy(node, name);
+    writer
 }
 
 #[track_caller]

@@ -1,4 +1,4 @@
-//! A hidden file stays hidden while its `.gitignore` is missing, whichever way that went.
+//! A hidden file stays hidden in the trash, and while its `.gitignore` is missing, whichever way that went.
 
 use harness::git::git;
 use harness::shell::sh;
@@ -103,4 +103,90 @@ fn a_pattern_that_moves_into_another_file_does_not_release_the_file_that_stays()
     assert!(find_warning(&node).contains("old/.env"));
     node.write(".gitignore", "# nothing\n");
     assert!(pull(&node, &work).contains("old/.env"));
+}
+
+#[needs::fuse]
+#[test]
+fn clones_get_no_trash() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    write(
+        node.dir(),
+        ".gitattributes",
+        "* clone-ignored\n.env -clone-ignored\n",
+    );
+    write(node.dir(), "app/.gitignore", ".env\n");
+    write(node.dir(), "Trash/kept", "an ordinary directory");
+    let work = clone(&lab, &node, "work");
+    for trash in [".Trash-0", ".Trash/0", "home/.local/share/Trash"] {
+        write(node.dir(), "app/.env", "SECRET");
+        write(
+            node.dir(),
+            &format!("{trash}/info/key.trashinfo"),
+            "Path=app/SECRET",
+        );
+        node.cli(&["sync"]);
+        sh(
+            node.dir(),
+            &format!("mkdir {trash}/files; mv app/.env {trash}/files/key"),
+        );
+        pull(&node, &work);
+    }
+    assert!(!git(&work, &["log", "--all", "-p", "-m"]).contains("SECRET"));
+    assert_eq!(
+        git(&work, &["ls-files"]).trim(),
+        ".gitattributes\nTrash/kept\napp/.gitignore"
+    );
+    assert_eq!(find_warning(&node), "");
+
+    // A push leaves the trash alone, and a file that is put back is judged by its place again.
+    write(&work, "app/main", "code");
+    push(&work);
+    sh(
+        node.dir(),
+        "mv .Trash-0/files/key app/.env; mv .Trash/0/files/key public",
+    );
+    pull(&node, &work);
+    assert!(work.join("public").exists() && !work.join("app/.env").exists());
+}
+
+#[needs::fuse]
+#[test]
+fn neither_a_save_nor_a_restore_reveals_a_file_whose_gitignore_is_missing() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    write(node.dir(), "app/.gitignore", ".env\n");
+    write(node.dir(), "app/sub/main", "code");
+    node.cli(&["sync"]);
+    write(node.dir(), "app/sub/.env", "SECRET 1\n");
+    let work = clone(&lab, &node, "work");
+    // Each step is a commit of its own.
+    for step in [
+        "rm ../.gitignore",
+        "mv .env .env~",
+        "echo SECRET 2 >.env",
+        "rm .env~",
+        "echo SECRET 3 >sedAb3xYz",
+        "mv sedAb3xYz .env",
+        "rm .env",
+    ] {
+        sh(&node.at("app/sub"), step);
+        node.cli(&["sync"]);
+        if !step.contains(">sed") {
+            pull(&node, &work);
+        }
+    }
+
+    let restore = |path| node.try_cli(&["restore", path, "--volume", "cell"]);
+    let refusal = restore("app/sub/.env");
+    assert!(
+        String::from_utf8_lossy(&refusal.stderr).contains("is missing"),
+        "{refusal:?}"
+    );
+    for path in ["app/.gitignore", "app/sub/.env"] {
+        assert!(restore(path).status.success(), "{path}");
+    }
+    assert_eq!(node.read("app/sub/.env"), "SECRET 3\n");
+    pull(&node, &work);
+    assert!(!git(&work, &["log", "--all", "-p", "-m"]).contains("SECRET"));
 }

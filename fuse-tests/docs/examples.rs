@@ -352,7 +352,7 @@ fn git_examples_run() {
 fn sharing_examples_run() {
     assert_contains_all(
         &run_guide_page("guide/sharing.md"),
-        &["Our offer is 100.\n", "trip.zip\n", "revoked buyer"],
+        &["Our offer is 100.\n", "trip (2).zip\n", "revoked buyer"],
     );
 }
 

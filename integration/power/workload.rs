@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::format::{CellRules, MergeRules};
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::path::VolumePath;
 use cellfs_base::retention_policy::RetentionPolicy;
@@ -56,7 +57,9 @@ pub(crate) fn open(dir: &Path, node: u8) -> Result<Arc<Volume>, String> {
         VolumeStart::Recover,
     );
     let volume = opened.map_err(|e| e.to_string())?;
-    volume.store().follow_switch(Arc::new(true.into()));
+    volume
+        .store()
+        .follow_switch(Arc::new(CellRules::new(MergeRules::LATEST)));
     Ok(volume)
 }
 

@@ -111,6 +111,7 @@ const ORDERS: &[ModuleOrder] = &[
             "conversion",
             "checkout",
             "rule_switch",
+            "link_targets",
             "health",
             "wiring",
         ],

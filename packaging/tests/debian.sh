@@ -273,6 +273,14 @@ test_service_command() {
     wait_until on three 'systemctl is-active user@1234'
     as_anna three 'cellfs mount ~/files --listen 127.0.0.1:4001 && echo mine >~/files/f && cellfs service enable' >/dev/null
 
+    # Root and the user each have two named cells beside the default one. The ports must not depend on the order of the starts.
+    local cells='for cell in trip work; do cellfs mount ~/$cell --cell $cell; echo $cell >~/$cell/f; done; cellfs service enable'
+    local ports='for cell in trip work; do cat ~/$cell/f; cellfs config --cell $cell | grep listen; done'
+    local before
+    quietly three "$cells"
+    as_anna three "$cells" >/dev/null
+    before=$(on three "$ports" && as_anna three "$ports")
+
     # This program is outside the package, and its state directory has no unit yet.
     quietly three 'cp /usr/bin/cellfs /opt; /opt/cellfs serve --state /srv/other --listen 127.0.0.1:4002
         /opt/cellfs service enable --state /srv/other'
@@ -280,6 +288,9 @@ test_service_command() {
     wait_until prints kept on three 'cat /root/cell/f'
     wait_until prints mine as_anna three 'cat ~/files/f'
     wait_until on three 'systemctl is-active cellfs && cellfs status --state /srv/other'
+    wait_until on three 'test -e ~/trip/f -a -e ~/work/f && systemctl is-active cellfs-trip && systemctl is-active cellfs-work'
+    wait_until as_anna three 'test -e ~/trip/f -a -e ~/work/f'
+    expect "$before" echo "$(on three "$ports" && as_anna three "$ports")"
     expect "127.0.0.1:4000 $odd docs true all" jq -r '[.listen, (.mounts[1] | .dir, .volume, .read_only, .level)] | join(" ")' \
         <<<"$(on three 'cellfs status --json')"
     expect_in noexec "$(on three "findmnt -n -o OPTIONS ${odd@Q}")"

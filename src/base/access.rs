@@ -29,6 +29,21 @@ pub struct TokenTerms {
     pub link: bool,
     /// The bytes that the holder of a link may add in new files, on all nodes together.
     pub upload_bytes: Option<u64>,
+    /// The link takes uploads, and shows nothing.
+    #[serde(default)]
+    pub upload_only: bool,
+    /// The link works only together with a password.
+    #[serde(default)]
+    pub has_password: bool,
+}
+
+/// Identifies the file or directory for which a link was made. The order of the variants is part of a stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum LinkTarget {
+    /// A hash of the ids on the path, for a volume whose records do not yet mark saves.
+    FileIds([u8; 16]),
+    /// A hash of the tenures on the path.
+    Tenures([u8; 16]),
 }
 
 /// The permissions of a valid token.
@@ -44,6 +59,8 @@ pub struct AccessGrant {
     pub path: VolumePath,
     /// The further terms of a named token.
     pub terms: TokenTerms,
+    /// For a link, what must be at `path`. Any other token names only a path.
+    pub target: Option<LinkTarget>,
     /// The Unix time at which the token was made, if this node knows it.
     pub created: Option<i64>,
     /// Whether the token comes from `cellfs token create` rather than from `cellfs volume url`.
@@ -62,6 +79,7 @@ impl AccessGrant {
             volume: None,
             path: VolumePath::default(),
             terms: TokenTerms::default(),
+            target: None,
             created: None,
             is_named: false,
             is_node_read_only: false,

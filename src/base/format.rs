@@ -1,6 +1,8 @@
 //! Version numbers of the wire protocols and storage formats, as printed by `cellfs version`.
 //! Increment the number here when changing a format.
 
+use std::sync::atomic::{AtomicU8, Ordering};
+
 /// The peer protocol. Sent in the first frame of a connection.
 pub const PEER_PROTOCOL: u16 = 2;
 /// The journal. Stored in the magic number.
@@ -31,9 +33,11 @@ pub const COPY_STATES: u8 = 1;
 pub const OBJECTS: u8 = 1;
 /// Pinned and unpinned paths. Stored as the first byte of the file, except in version 1.
 pub const PINS: u8 = 2;
-/// Promises made to nodes dropping a copy. Stored as the first byte of the file. A node writes
-/// version 2 until its cell has switched to the latest [`MergeRules`].
-pub const PROMISES: u8 = 3;
+/// Promises made to nodes dropping a copy. Stored as the first byte of the file. A node writes the
+/// number of its cell's [`MergeRules`].
+pub const PROMISES: u8 = MERGE;
+/// What a node knows of its cell's switch to later [`MergeRules`]. Stored as the first byte of the file.
+pub const RULE_SWITCH: u8 = 4;
 /// Saved head announcements. Stored as the first byte of the file, except in version 1.
 pub const NOTICES: u8 = 2;
 /// The cell's settings. Stored as the first byte of the file.
@@ -44,8 +48,10 @@ pub const RETENTION: u8 = 1;
 pub const REMOVALS: u8 = 1;
 /// What an interrupted fetch has received. Stored as the first byte of the file.
 pub const UNFINISHED: u8 = 1;
-/// Named tokens. Stored as the first byte of a setting's value. A token without restrictions has version 1.
-pub const TOKENS: u8 = 2;
+/// Named tokens. Stored as the first byte of a setting's value. A token has the lowest version that can hold its terms.
+pub const TOKENS: u8 = 3;
+/// The targets of links. Stored as the first byte of a setting's value.
+pub const LINK_TARGETS: u8 = 1;
 /// The SSH keys of tokens. Stored as the first byte of a setting's value.
 pub const SSH_KEYS: u8 = 1;
 /// The earlier versions that a folder shows while content arrives. Stored as the first byte of the file.
@@ -86,8 +92,8 @@ pub const ORDERING: u8 = 1;
 /// The inode tables passed from a restarting node to the next process.
 pub const RESTART_STATE: u8 = 2;
 
-/// A version of the rules by which concurrent versions of a file merge. No result of a released
-/// version may ever change.
+/// A version of the rules that all nodes must apply alike: to merge concurrent versions of a file, and to
+/// export a commit. No result of a released version may ever change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MergeRules {
     /// The rules of releases 0.1.0 and 0.2.0.
@@ -95,11 +101,15 @@ pub enum MergeRules {
     V2,
     /// Merged content has a time of its own, and drivers tell the items of a list apart.
     V3,
+    /// Files merge as under version 3. Clones get no trash, and a record says when a save continues a file at its name.
+    V4,
 }
 
 impl MergeRules {
     /// The rules of new cells.
-    pub const LATEST: Self = Self::V3;
+    pub const LATEST: Self = Self::V4;
+    /// All versions, the earliest first.
+    pub const ALL: [Self; 3] = [Self::V2, Self::V3, Self::V4];
 
     /// Returns the number that commits store.
     #[must_use]
@@ -107,20 +117,48 @@ impl MergeRules {
         match self {
             Self::V2 => 2,
             Self::V3 => 3,
+            Self::V4 => 4,
         }
     }
 
     /// Returns the rules with a number, if this release knows them.
     #[must_use]
     pub fn from_number(number: u8) -> Option<Self> {
-        [Self::V2, Self::V3]
-            .into_iter()
-            .find(|rules| rules.number() == number)
+        Self::ALL.into_iter().find(|rules| rules.number() == number)
+    }
+
+    /// Lists the versions to which a cell can have switched, up to this one.
+    pub fn switches(self) -> impl DoubleEndedIterator<Item = Self> {
+        let later = Self::ALL.into_iter().skip(1);
+        later.filter(move |rules| *rules <= self)
+    }
+}
+
+/// The [`MergeRules`] to which a cell has switched, as far as a node knows. The version only rises. Threads: any.
+#[derive(Debug, Default)]
+pub struct CellRules(AtomicU8);
+
+impl CellRules {
+    /// Starts at a version.
+    #[must_use]
+    pub fn new(rules: MergeRules) -> Self {
+        Self(rules.number().into())
+    }
+
+    /// Returns the version.
+    #[must_use]
+    pub fn get(&self) -> MergeRules {
+        MergeRules::from_number(self.0.load(Ordering::SeqCst)).unwrap_or_default()
+    }
+
+    /// Switches to a version, unless the present one is later.
+    pub fn raise_to(&self, rules: MergeRules) {
+        self.0.fetch_max(rules.number(), Ordering::SeqCst);
     }
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 38] = [
+pub const DISK: [(&str, u8); 40] = [
     ("adopted", ADOPTED),
     ("away", COPY_STATES),
     ("backups", BACKUPS),
@@ -138,6 +176,7 @@ pub const DISK: [(&str, u8); 38] = [
     ("last-start", LAST_START),
     ("lfs-heads", LFS_HEADS),
     ("lfs-locks", LFS_LOCKS),
+    ("link-targets", LINK_TARGETS),
     ("manifests", MANIFESTS),
     ("merge", MERGE),
     ("notices", NOTICES),
@@ -150,6 +189,7 @@ pub const DISK: [(&str, u8); 38] = [
     ("records", RECORDS),
     ("refs", REFS),
     ("retention", RETENTION),
+    ("rule-switch", RULE_SWITCH),
     ("settings", SETTINGS),
     ("ssh-keys", SSH_KEYS),
     ("state-text", STATE_TEXT),

@@ -55,6 +55,13 @@ impl ProcessIdentity {
     }
 }
 
+/// Returns whether two threads belong to one process. The id 0 stands for a thread that the node cannot see.
+#[must_use]
+pub fn are_one_process(first: u32, second: u32) -> bool {
+    let is_sibling = || fs::exists(format!("/proc/{second}/task/{first}")).unwrap_or(false);
+    first != 0 && (first == second || is_sibling())
+}
+
 /// Lists a process, its parent, and so on.
 #[must_use]
 pub fn list_lineage(pid: u32) -> Vec<u32> {

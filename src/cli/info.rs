@@ -13,6 +13,7 @@ use cellfs_services::history::commands::{ConflictsCommand, DeletedFilesCommand, 
 use cellfs_services::history::reports::{ConflictPage, LogEntry};
 use cellfs_services::levels::commands::{LocateCommand, StatPathCommand};
 use cellfs_services::levels::reports::{EarlierState, LocateReport, LocatedVersion, PathFacts};
+use cellfs_services::tokens::links::{FindLinksCommand, PathLinks};
 use cellfs_services::volumes::commands::PathRequest;
 use clap::Args;
 use serde::Serialize;
@@ -48,6 +49,9 @@ struct PathInfo {
     locate: Option<LocateReport>,
     /// Absent without large files.
     large: Option<PlacementReport>,
+    /// Absent for a node of an older release.
+    #[serde(flatten)]
+    shared: Option<PathLinks>,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -122,6 +126,7 @@ fn gather(client: &mut ControlClient, of: PathRequest) -> CommandResult<PathInfo
         return Ok(info);
     }
 
+    info.shared = client.call(&FindLinksCommand(of.clone())).ok();
     let last = LogCommand {
         volume: volume.clone(),
         path: Some(path.clone()),
@@ -164,6 +169,26 @@ fn describe_change(last: &LogEntry) -> String {
     )
 }
 
+fn print_links(shared: &PathLinks, path: &VolumePath) -> CommandResult<()> {
+    for link in shared.links.iter().chain(&shared.links_below) {
+        let target = if link.path == *path {
+            String::new()
+        } else {
+            format!(" to /{}", link.path)
+        };
+        let use_of_link = if link.upload_only {
+            ", for uploads only"
+        } else {
+            ""
+        };
+        Tone::Notice.print(
+            "Shared",
+            &format!(" by the link {}{target}{use_of_link}.", link.name),
+        )?;
+    }
+    Ok(())
+}
+
 fn print_info(info: &PathInfo) -> CommandResult<()> {
     let facts = &info.facts;
     let name = if info.path.is_root() {
@@ -194,6 +219,10 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
     if let count @ 1.. = info.conflicts.conflicts {
         let label = format_count(count, "conflict", "conflicts");
         Tone::Notice.print(&label, " to resolve; see: cellfs conflicts")?;
+    }
+
+    if let Some(shared) = &info.shared {
+        print_links(shared, &info.path)?;
     }
 
     let file = info

@@ -1,14 +1,16 @@
 //! The command `cellfs share`: prints a link to a file or directory.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::PathBuf;
 
 use cellfs_base::access::AccessGrant;
 use cellfs_base::readable::format_bytes;
+use cellfs_base::secret_text::SecretText;
 use cellfs_base::size;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::tokens::commands::TokenSummary;
 use cellfs_services::tokens::links::{ShareCommand, SharedLink};
+use cellfs_services::tokens::passwords::PASSWORD_BYTES_MAX;
 use cellfs_services::tokens::reach::LinkAudience;
 use clap::Args;
 use serde_json::json;
@@ -28,6 +30,12 @@ pub(super) struct ShareArgs {
     /// Let the guest add new files to the directory, up to this size in all, such as 500M
     #[arg(long, value_name = "SIZE")]
     upload: Option<String>,
+    /// With --upload: show the guest nothing, and give an upload a free name if its own is taken
+    #[arg(long, requires = "upload")]
+    upload_only: bool,
+    /// Also require a password, which the command reads from standard input
+    #[arg(long)]
+    password: bool,
     /// Name of the link in `cellfs token list`, and author of its uploads [default: a random name]
     #[arg(long)]
     name: Option<String>,
@@ -50,6 +58,22 @@ fn parse_upload(text: &str) -> CommandResult<u64> {
     })
 }
 
+fn read_password() -> CommandResult<SecretText> {
+    if io::stdin().is_terminal() {
+        print_note("Type the password for the link. It is visible as you type.");
+    }
+    // A longer line is refused by the node, so there is no need to read all of it.
+    let mut input = io::stdin().lock().take(2 * PASSWORD_BYTES_MAX as u64);
+    let mut line = String::new();
+    input.read_line(&mut line).map_err(|error| {
+        CommandError::usage(format!(
+            "cannot read the password from standard input: {error}"
+        ))
+    })?;
+    let text = line.strip_prefix('\u{feff}').unwrap_or(&line);
+    Ok(SecretText(text.trim_end_matches(['\r', '\n']).to_owned()))
+}
+
 pub(super) fn run(args: &ShareArgs) -> CommandResult<()> {
     let expires_s = parse_lifetime(&args.expires)?;
     let upload_bytes = args.upload.as_deref().map(parse_upload).transpose()?;
@@ -64,6 +88,8 @@ pub(super) fn run(args: &ShareArgs) -> CommandResult<()> {
         name: args.name.clone(),
         expires_s,
         upload_bytes,
+        upload_only: args.upload_only,
+        password: args.password.then(read_password).transpose()?,
         host: args.host.clone(),
     })?;
     let token = changed_token(&link.created)?;
@@ -81,7 +107,7 @@ pub(super) fn run(args: &ShareArgs) -> CommandResult<()> {
         print_note(advice);
     }
     if io::stdout().is_terminal() && !args.show.json {
-        explain(&link, token, upload_bytes);
+        explain(&link, token);
     }
     note_members(
         &link.created.unreached,
@@ -95,26 +121,35 @@ pub(super) fn run(args: &ShareArgs) -> CommandResult<()> {
 }
 
 /// Says what the link gives, and how it ends.
-fn explain(link: &SharedLink, token: &TokenSummary, upload_bytes: Option<u64>) {
+fn explain(link: &SharedLink, token: &TokenSummary) {
+    let terms = token.terms.unwrap_or_default();
     let what = match (token.path.is_root(), link.is_directory) {
         (true, _) => "the whole folder".to_owned(),
         (_, true) => format!("the files in /{}", token.path),
         (_, false) => format!("/{}", token.path),
     };
-    let adding = upload_bytes.map(|bytes| format!(", and add up to {}", format_bytes(bytes)));
+    let rights = match terms.upload_bytes.map(format_bytes) {
+        Some(size) if terms.upload_only => {
+            format!("add up to {size} to /{}, and read nothing", token.path)
+        }
+        Some(size) => format!("read {what}, and add up to {size}"),
+        None => format!("read {what}"),
+    };
     let end = token
         .expires
         .map(|end| format!(", until {}", format_time(end)));
     print_note(format!(
-        "The link lets a guest read {what}{}{}.",
-        adding.unwrap_or_default(),
+        "The link lets a guest {rights}{}.",
         end.unwrap_or_default()
     ));
-    if link.is_directory {
-        let upload = upload_bytes.map_or("", |_| " `curl -T FILE LINK` adds a file.");
-        print_note(format!(
-            "A browser shows the files, and curl gets a ZIP archive.{upload}"
-        ));
+    if link.is_directory && !terms.upload_only {
+        print_note("A browser shows the files, and curl gets a ZIP archive.");
+    }
+    if terms.upload_bytes.is_some() {
+        print_note("`curl -T FILE LINK` adds a file.");
+    }
+    if terms.has_password {
+        print_note("A browser asks for the password, with any user name. curl needs `-u guest`.");
     }
     print_note(format!("To revoke it: cellfs token remove {}", token.name));
     if link.reach.audience == LinkAudience::Network {

@@ -171,7 +171,7 @@ pub(super) fn note_members(names: &[String], consequence: &str) {
 fn describe_rights(token: &TokenSummary) -> String {
     let rights = format!("{:?}", token.rights).to_lowercase();
     let terms = token.terms.unwrap_or_default();
-    match terms.upload_bytes {
+    let mut text = match terms.upload_bytes {
         Some(limit) => {
             let used = format_bytes(token.uploaded_bytes.unwrap_or(0));
             format!("link, {used} of {} uploaded", format_bytes(limit))
@@ -179,7 +179,14 @@ fn describe_rights(token: &TokenSummary) -> String {
         None if terms.link => "link".to_owned(),
         None if terms.present_only => format!("{rights}, present only"),
         None => rights,
+    };
+    if terms.upload_only {
+        text += ", shows nothing";
     }
+    if terms.has_password {
+        text += ", password";
+    }
+    text
 }
 
 fn list(show: &OutputArgs) -> CommandResult<()> {

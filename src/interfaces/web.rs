@@ -160,9 +160,9 @@ impl WebGateway {
         }
 
         if key.starts_with(SECRET_PREFIX) {
-            return Ok(match guest::admit(self, key, fields) {
+            return Ok(match guest::admit(self, key, request.headers(), fields) {
                 Ok(visit) => routes::answer(visit, page, request, peer).await,
-                Err(error) => layout::ended_link(&error),
+                Err(refusal) => guest::turn_away(refusal, layout::ended_link),
             });
         }
 

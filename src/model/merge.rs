@@ -20,6 +20,7 @@ pub mod idle;
 pub mod intent;
 pub mod join;
 pub mod left_behind;
+pub mod link_target;
 pub mod project;
 pub mod pushed_tree;
 pub mod ref_table;

@@ -140,7 +140,7 @@ impl MergeDriver {
         // deterministic conflict.
         let merged = catch_unwind(AssertUnwindSafe(|| match rules {
             MergeRules::V2 => self.merge_v2(a, base, b),
-            MergeRules::V3 => self.merge_v3(a, base, b),
+            MergeRules::V3 | MergeRules::V4 => self.merge_v3(a, base, b),
         }));
         merged.ok().flatten()
     }

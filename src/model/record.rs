@@ -30,6 +30,7 @@ mod skip;
 pub mod state;
 pub mod substitute;
 mod temporary;
+pub mod tenure;
 mod text;
 pub mod trie;
 

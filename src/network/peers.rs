@@ -41,6 +41,7 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::compression::CompressionEffort;
 use cellfs_base::config::TcpProxy;
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::NodeId;
 use cellfs_base::local_wait;
 use cellfs_base::rate_limits::RateLimits;
@@ -242,9 +243,9 @@ impl PeerNetwork {
             .is_some_and(|link| !link.knows_ordering)
     }
 
-    /// Returns whether a member knew the latest merge rules at its last handshake with this process.
+    /// Returns the latest merge rules that a member knew at its last handshake with this process.
     #[must_use]
-    pub fn knew_latest_rules(&self, peer: NodeId) -> Option<bool> {
+    pub fn rules_known_to(&self, peer: NodeId) -> Option<MergeRules> {
         lock(&self.core.knows_rules).get(&peer).copied()
     }
 

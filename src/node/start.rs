@@ -151,7 +151,7 @@ async fn serve(
     })?;
     config.jobs = services.cell.jobs.clone();
     config.refuses_first_release = services.retention.pruner.state.has_removals.clone();
-    config.has_switched_rules = services.rule_switch.state.has_switched.clone();
+    config.cell_rules = services.rule_switch.state.rules.clone();
     services.replicas.ordering.group.refuse_old_releases();
     config.needs_ordering = services
         .replicas

@@ -22,6 +22,7 @@
 mod backend;
 mod call;
 mod error;
+mod free_names;
 mod guest;
 mod hot_files;
 mod leader;
@@ -31,6 +32,7 @@ mod operation;
 mod ordered;
 mod path_length;
 mod paths;
+mod sight;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -462,6 +464,10 @@ impl Files {
             &call.volume,
             [subject.scope()],
         )?;
+        if grant.terms.upload_only {
+            let refusal = CommandError::refused("this link takes uploads, and shows nothing");
+            return Err(refusal.hint("`curl -T FILE LINK` adds a file").into());
+        }
         if let FilesSubject::Path(path) = subject
             && let Some(lease) = self
                 .backend

@@ -8,6 +8,7 @@ pub mod reports;
 pub(crate) mod restore;
 #[cfg(test)]
 mod tests;
+mod unprotected;
 mod volume_log;
 
 use std::collections::BTreeMap;

@@ -11,6 +11,7 @@ pub mod files;
 pub mod handover;
 pub mod health;
 pub mod history;
+pub mod link_targets;
 pub mod mirrors;
 pub mod retention;
 pub mod rule_switch;

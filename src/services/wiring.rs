@@ -47,6 +47,7 @@ use crate::handover::take::ContentTaker;
 use crate::health::HealthService;
 use crate::health::departure::DepartureCheck;
 use crate::history::HistoryService;
+use crate::link_targets::LinkTargetService;
 use crate::mirrors::MirrorService;
 use crate::replication::ReplicatorMessage;
 use crate::replication::driver::ReplicatorInputs;
@@ -97,6 +98,7 @@ pub struct Services {
     pub checkout: Arc<CheckoutService>,
     /// The switch to the latest merge rules.
     pub rule_switch: Arc<RuleSwitchService>,
+    link_targets: Arc<LinkTargetService>,
     /// The node's status, health and metrics.
     pub health: Arc<HealthService>,
     /// The volumes that the previous process has handed over, until they are opened.
@@ -164,7 +166,7 @@ impl Services {
                 options, members, tokens, roles, volumes, objects, ordering, levels, leaders, approval
             ] hot_files: Default::default(), edits: Default::default(), object_changes: Default::default());
             let files = Arc::new(Files::new(store.clone()));
-            let guests = service!(GuestUploads [files, store] arriving: Default::default());
+            let guests = service!(GuestUploads [files, store] arriving: Default::default(), paths: Default::default());
             let uploads =
                 service!(UploadService [files, tokens, volumes, levels] state: Default::default());
             let mirrors = service!(MirrorService [
@@ -253,10 +255,13 @@ impl Services {
             let rule_switch = service!(RuleSwitchService [
                 options, members, volumes, promise_book
             ] state: switch_state);
+            let link_targets = service!(LinkTargetService [
+                members, settings, tokens, replication, rule_switch
+            ]);
             let health = service!(HealthService [
                 options, members, roles, volumes, events, placement, scrub, replication, mirrors,
                 clocks, availability, checkout, transfers, folders, ordering, jobs, rule_switch, uploads,
-                backups] departure: DepartureCheck::new(losses), certificate: Default::default());
+                backups, link_targets] departure: DepartureCheck::new(losses), certificate: Default::default());
             Self {
                 cell,
                 replicas,
@@ -273,6 +278,7 @@ impl Services {
                 conversion,
                 checkout,
                 rule_switch,
+                link_targets,
                 health,
                 inherited_volumes,
                 runtime: Handle::current(),
@@ -347,6 +353,9 @@ impl Services {
         self.cell
             .jobs
             .spawn_for("merge-rules", &self.rule_switch, RuleSwitchService::run);
+        self.cell
+            .jobs
+            .spawn_for("link-targets", &self.link_targets, LinkTargetService::run);
     }
 
     /// Starts the mirrors, which must not push what a missed purge removes.
@@ -410,7 +419,7 @@ impl VolumeWiring for Services {
         volume.set_disk_reserve(self.cell.volumes.reserve.clone());
         volume
             .store()
-            .follow_switch(self.rule_switch.state.has_switched.clone());
+            .follow_switch(self.rule_switch.state.rules.clone());
         if let Err(error) = self.replicas.ordering.attach(&volume) {
             // A later attempt must not find the worker still writing the journal.
             volume.stop()?;

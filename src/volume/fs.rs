@@ -45,6 +45,7 @@ mod save;
 mod shared_save;
 mod snapshot_dir;
 mod sync_level;
+mod tenures;
 #[cfg(test)]
 mod tests;
 mod trash;
@@ -201,6 +202,8 @@ pub struct VolumeFs {
     read_only: bool,
     owner: CallerCredentials,
     snapshot_dir: Arc<snapshot_dir::SnapshotDir>,
+    /// The thread whose request is served, or 0 if that is unknown.
+    thread: u32,
 }
 
 impl VolumeFs {
@@ -213,6 +216,7 @@ impl VolumeFs {
             mount,
             read_only: false,
             owner,
+            thread: 0,
         }
     }
 
@@ -221,6 +225,22 @@ impl VolumeFs {
     pub fn into_read_only(mut self) -> Self {
         self.read_only = true;
         self
+    }
+
+    /// Returns the same mount for a request of `thread`. Whether a new file keeps the links of a removed one depends on it.
+    #[must_use]
+    pub fn for_thread(&self, thread: u32) -> Self {
+        Self {
+            thread,
+            ..self.clone()
+        }
+    }
+
+    fn tenure_judge(&self) -> tenures::TenureJudge<'_> {
+        tenures::TenureJudge {
+            volume: &self.volume,
+            thread: self.thread,
+        }
     }
 
     /// Returns the mounted volume.

@@ -17,6 +17,7 @@ pub mod inode_table;
 pub mod locks;
 pub(crate) mod mounts;
 pub mod name_change;
+pub(crate) mod name_tenures;
 pub(crate) mod names;
 pub(crate) mod ordering;
 pub mod overlay_file;

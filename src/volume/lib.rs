@@ -555,7 +555,8 @@ impl Volume {
         }
     }
 
-    pub(crate) fn source<'a>(&'a self, view: &'a View) -> RecordStore<'a> {
+    /// Returns the store from which the records of a view are read.
+    pub fn source<'a>(&'a self, view: &'a View) -> RecordStore<'a> {
         self.store.source(view)
     }
 

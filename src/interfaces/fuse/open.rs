@@ -177,7 +177,10 @@ impl FuseAdapter {
             if this.fs.is_ordered(dir.0) {
                 this.ordered_open_flags(dir.0)?;
             }
-            let created = this.fs.create(dir.0, &name, mode, caller);
+            let created = this
+                .fs
+                .for_thread(thread)
+                .create(dir.0, &name, mode, caller);
             if created.is_ok() {
                 this.fs.note_creator(dir.0, &name, thread);
             }

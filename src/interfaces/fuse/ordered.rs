@@ -99,14 +99,15 @@ impl FuseAdapter {
         alter: impl FnOnce(&VolumeFs) -> FsResult<()> + Send + 'static,
     ) {
         let count = if dirs[0] == dirs[1] { 1 } else { 2 };
+        let thread = req.pid();
         self.change_names(
-            req.pid(),
+            thread,
             dirs[0].0,
             NameWait::Voters,
             None,
             move |this| {
                 this.fs.check_current(dirs[1].0)?;
-                this.dir_sync(&dirs[..count], alter(&this.fs))
+                this.dir_sync(&dirs[..count], alter(&this.fs.for_thread(thread)))
             },
             move |_, done| reply_empty(operation, dirs[0].0, done, reply),
         );

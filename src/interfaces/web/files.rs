@@ -35,6 +35,9 @@ const SORTED_ENTRIES_MAX: usize = 10_000;
 
 pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let request = place.request;
+    if request.grant.terms.upload_only {
+        return Ok(upload::show_drop_page(place));
+    }
     let at = request.fields.text("at");
     let wanted = request.fields.text("q");
     let at = at.as_deref();
@@ -71,10 +74,12 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let start = order
         .add_to(place.link("files").at(at))
         .with("q", wanted.as_deref().unwrap_or_default());
+    let shared = share::find_links(place, at).await?;
     let may_upload = request.may_upload() && at.is_none();
     let body = html! {
         @if !request.is_guest() { (volume_choice(request, "files")?) }
         (past_notice(place, at))
+        (share::describe_links(&shared))
         header.title {
             div { (breadcrumbs(place, "files", at)) h1 { (name(place.name())) } }
             div.actions {
@@ -102,9 +107,9 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
             @if shown.is_empty() {
                 (describe_emptiness(wanted.is_some(), rows.next.is_some(), may_upload))
             } @else if is_grid {
-                (entries::grid(place, at, order, &shown))
+                (entries::grid(place, at, order, &shown, &shared))
             } @else {
-                (entries::table(place, at, wanted.is_none().then_some(order), &shown))
+                (entries::table(place, at, wanted.is_none().then_some(order), &shown, &shared))
             }
             (pager(place, &rows, skip.saturating_add(shown.len()), &start))
         }

@@ -12,10 +12,11 @@ use bytes::Bytes;
 use cellfs_base::tasks;
 use cellfs_services::files::{GuestEntry, UploadSource};
 use cellfs_services::tokens::links::LINK_PREFIX;
+use cellfs_services::tokens::passwords::LinkRefusal;
 use futures::future::BoxFuture;
 use hyper::body::{Body, Incoming};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, Response, StatusCode, header};
+use hyper::{HeaderMap, Method, Request, Response, StatusCode, header};
 
 use super::address::FormFields;
 use super::error::{PageError, PageResult};
@@ -27,23 +28,57 @@ use crate::http::{self, HttpPeer, ResponseBody, decode_escapes, drain_body, next
 
 /// Stands for the secret of a link that has ended, and is that of no token.
 const ENDED_KEY: &str = "cellfs_ended";
+const PASSWORD_CHALLENGE: &str = "Basic realm=\"cellfs link\", charset=\"UTF-8\"";
 
-/// Returns the request of a guest, if the secret is that of a valid link.
+/// Returns the request of a guest, if the secret is that of a valid link, and the headers have its password.
 pub(super) fn admit(
     gateway: &WebGateway,
     secret: &str,
+    headers: &HeaderMap,
     fields: FormFields,
-) -> PageResult<PageRequest> {
-    let grant = gateway
-        .tokens
-        .authorize(secret)
-        .filter(|grant| grant.terms.link);
-    let grant = grant.ok_or_else(|| {
-        PageError::forbidden("this link has expired, was revoked, or is incomplete")
-            .hint("ask the person who sent it for a new one")
-    })?;
-    let session = Arc::new(WebSession::of_shared_link(secret));
+) -> Result<PageRequest, LinkRefusal> {
+    let password = http::request_token(headers);
+    let credential = gateway.tokens.unlock_link(secret, password.as_deref())?;
+    let grant = gateway.tokens.authorize(&credential);
+    let grant = grant
+        .filter(|grant| grant.terms.link)
+        .ok_or(LinkRefusal::Invalid)?;
+    let session = Arc::new(WebSession::of_shared_link(&credential));
     Ok(PageRequest::new(gateway.clone(), session, grant, fields))
+}
+
+/// Answers a guest who is not admitted. `render` makes a page or a text of the reason.
+pub(super) fn turn_away(
+    refusal: LinkRefusal,
+    render: impl FnOnce(&PageError) -> Response<ResponseBody>,
+) -> Response<ResponseBody> {
+    match refusal {
+        LinkRefusal::Invalid => render(
+            &PageError::forbidden(
+                "this link has expired, was revoked, has ended with its file, or is incomplete",
+            )
+            .hint("ask the person who sent it for a new one"),
+        ),
+        LinkRefusal::NeedsPassword => {
+            let error = PageError::new(
+                StatusCode::UNAUTHORIZED,
+                "this link needs the right password",
+            );
+            let mut response = render(&error.hint("any user name will do. A browser asks again when you reload, and curl needs `-u guest`"));
+            http::set_header(&mut response, header::WWW_AUTHENTICATE, PASSWORD_CHALLENGE);
+            response
+        }
+        LinkRefusal::TooManyGuesses(wait) => {
+            let seconds = wait.as_secs() + 1;
+            let error = PageError::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too many wrong passwords were tried for this link",
+            );
+            let mut response = render(&error.hint(format!("try again in {seconds} s")));
+            http::set_header(&mut response, header::RETRY_AFTER, seconds);
+            response
+        }
+    }
 }
 
 /// Answers a request whose path begins with [`LINK_PREFIX`].
@@ -66,16 +101,18 @@ pub(super) async fn serve_link(
     let is_browser = is_read && layout::accepts_html(sent.headers());
     // The way from the link to the directory of the pages. A proxy may have added a prefix.
     let upwards = "../".repeat(address.matches('/').count() + 1);
-    let refuse = |error: PageError| http::text(error.status, error.to_text());
-    let mut request = match admit(gateway, secret, FormFields::default()) {
+    let refuse = |error: &PageError| http::text(error.status, error.to_text());
+    let mut request = match admit(gateway, secret, sent.headers(), FormFields::default()) {
         Ok(request) => request,
         // Only below that directory does a page find its style sheet.
-        Err(_) if is_browser => return layout::redirect(format!("{upwards}{ENDED_KEY}/")),
-        Err(error) => return refuse(error),
+        Err(LinkRefusal::Invalid) if is_browser => {
+            return layout::redirect(format!("{upwards}{ENDED_KEY}/"));
+        }
+        Err(refusal) => return turn_away(refusal, refuse),
     };
     // Chat programs and mail servers add parameters of their own, so only this one is looked at.
     if FormFields::parse(sent.uri().query().unwrap_or_default().as_bytes()).has("at") {
-        return refuse(PageError::forbidden("a link shows only the present"));
+        return refuse(&PageError::forbidden("a link shows only the present"));
     }
 
     let shared = request.grant.path.clone();
@@ -101,7 +138,7 @@ pub(super) async fn serve_link(
     };
     answer
         .await
-        .unwrap_or_else(|error: PageError| refuse(error.for_guest(&shared)))
+        .unwrap_or_else(|error: PageError| refuse(&error.for_guest(&shared)))
 }
 
 /// Returns the path from the shared entry. The link to a file ends with that file's name.
@@ -109,7 +146,9 @@ async fn find_path(request: &PageRequest, escaped: &str) -> PageResult<Vec<u8>> 
     let below = decode_escapes(escaped)
         .ok_or_else(|| PageError::invalid("the address has a broken % escape"))?;
     let shared = request.place()?;
-    let is_own_name = below == shared.name() && shared.stat(None).await?.kind != "directory";
+    let is_own_name = below == shared.name()
+        && !request.grant.terms.upload_only
+        && shared.stat(None).await?.kind != "directory";
     Ok(if is_own_name { Vec::new() } else { below })
 }
 

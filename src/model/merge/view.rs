@@ -81,6 +81,8 @@ pub struct NewContentCommit<'a> {
     pub message: &'a str,
     /// Created and moved files. See [`placed_files`].
     pub placed: Vec<(u32, FileId)>,
+    /// The rules of the matching record commit, which select those of the export.
+    pub rules: MergeRules,
 }
 
 /// Writes a content commit.
@@ -100,9 +102,10 @@ pub fn write_content_commit(
     }
 
     let dot = format!("{} {}", new.dot.branch, new.dot.seq);
+    let export_rules = if new.rules >= MergeRules::V4 { 3 } else { 2 };
     let mut extra = vec![
         (DOT_HEADER.into(), dot.into_bytes()),
-        (EXPORT_HEADER.into(), b"2".to_vec()),
+        (EXPORT_HEADER.into(), export_rules.to_string().into()),
     ];
     if (1..=limit::NAMED_IDS_MAX).contains(&new.placed.len()) {
         let ids = encode_ids(new.dot.branch, &new.placed)?;
@@ -265,6 +268,7 @@ mod tests {
                     seconds: 100 + i64::try_from(seq).expect("small"),
                     message: "m",
                     placed: vec![(7, id(5, seq)), (8, id(6, 1))],
+                    rules: MergeRules::LATEST,
                 };
                 write_content_commit(&objs, new).expect("memory")
             })

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::{Dot, Stamp};
@@ -19,6 +20,7 @@ use crate::record::model::{
 };
 use crate::record::state::RecordState;
 use crate::record::temporary::is_temporary;
+use crate::record::tenure::TENURE_XATTR;
 use crate::record::{RecordResult, RecordStore, commit};
 
 /// How many commits a search for a directory that has just gone examines.
@@ -198,6 +200,7 @@ impl ChangeApplier<'_> {
         record.location.retain(|l| l.stamp != self.stamp);
         record.content.push(self.new_version(new, Vec::new()));
         record.location.push(self.new_location(parent, name));
+        record.mark_tenure(self.stamp, None);
         record.derived = DerivedParts::default();
         self.draft.set(id, Some(record))
     }
@@ -259,6 +262,7 @@ impl ChangeApplier<'_> {
         record.location.retain(|l| !self.is_replaced(l.stamp, base));
         let location = self.new_location(parent, name);
         record.location.push(FileLocation { prev, ..location });
+        record.mark_tenure(self.stamp, None);
         record.derived.location = None;
         let former = self.former_dots.entry(id).or_default();
         former.location.clear();
@@ -408,6 +412,15 @@ impl ChangeApplier<'_> {
             None if id == FileId::ROOT => Record::new(id),
             None => return Ok(()),
         };
+        if let MetadataUpdate::SetXattr { name, value } = &field
+            && name.starts_with(TENURE_XATTR)
+        {
+            // A change that copies all attributes of another record passes no tenure on.
+            if name == TENURE_XATTR {
+                record.mark_tenure(self.stamp, value.clone());
+            }
+            return self.draft.set(id, Some(record));
+        }
         let before = match field {
             MetadataUpdate::SetMtime(_) => None,
             _ => self
@@ -494,12 +507,16 @@ impl ChangeApplier<'_> {
             }
             let asserts = record.location.is_empty();
             let derived_dot = record.derived.location.as_ref().map(|l| l.stamp.dot());
+            let tenure = record.tenure();
             if record.location.is_empty()
                 && let Some(l) = record.derived.location.take()
             {
                 let former = self.former_dots.entry(id).or_default();
                 former.location.push(l.stamp.dot());
                 record.location.push(self.new_location(l.parent, &l.name));
+                if self.draft.dots.rules() >= MergeRules::V4 {
+                    record.mark_tenure(self.stamp, tenure.map(|tenure| tenure.0.to_vec()));
+                }
             }
             let own = self.stamp.dot();
             let mut derived_versions = std::mem::take(&mut record.derived.content);

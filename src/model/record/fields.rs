@@ -8,6 +8,7 @@ use cellfs_base::stamp::Stamp;
 
 use crate::record::change::MetadataUpdate;
 use crate::record::model::{FileMetadata, LwwRegister};
+use crate::record::tenure::TENURE_XATTR;
 
 /// Stored in place of a user or group id to give a file back to the owner of each mount. No user has
 /// this id. Only commits of version 3 contain it, because earlier releases would show the number.
@@ -36,7 +37,9 @@ impl FileMetadata {
             .into_iter()
             .flatten()
             .map(|f| f.stamp);
-        plain.chain(self.xattrs.values().map(|f| f.stamp)).max()
+        let xattrs = self.xattrs.iter();
+        let shown = xattrs.filter(|(name, _)| !name.starts_with(TENURE_XATTR));
+        plain.chain(shown.map(|(_, f)| f.stamp)).max()
     }
 
     /// Sets one attribute in the commit `stamp`. `before` has the values before that commit.

@@ -7,6 +7,8 @@ use cellfs_base::name::EntryName;
 use cellfs_base::stamp::{Dot, Stamp};
 use serde::{Deserialize, Serialize};
 
+use crate::record::tenure::TENURE_XATTR;
+
 /// The blob of a version that has no content, such as a directory or a hard link.
 pub const NO_BLOB: Oid = Oid::null(gix_hash::Kind::Sha1);
 
@@ -155,9 +157,10 @@ pub struct FileMetadata {
 }
 
 impl FileMetadata {
-    /// Returns the extended attributes that are set.
+    /// Returns the extended attributes that are set, as programs see them.
     pub(crate) fn into_xattrs(self) -> BTreeMap<XattrName, Vec<u8>> {
         let all = self.xattrs.into_iter();
+        let all = all.filter(|(name, _)| !name.starts_with(TENURE_XATTR));
         all.filter_map(|(name, v)| Some((name, v.value?))).collect()
     }
 }

@@ -102,7 +102,8 @@ impl StateDraft<'_> {
     fn rules_of(&mut self, versions: &[FileVersion]) -> RecordResult<MergeRules> {
         let mut rules = MergeRules::V2;
         for version in versions {
-            if rules < MergeRules::LATEST {
+            // No later version merges in another way, so further lookups would change nothing.
+            if rules < MergeRules::V3 {
                 rules = rules.max(self.rules_at(version.stamp.dot())?);
             }
         }

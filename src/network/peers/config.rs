@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cellfs_base::config::ReachOptions;
+use cellfs_base::format::{CellRules, MergeRules};
 use cellfs_base::jobs::Jobs;
 use cellfs_base::rate_limits::RateLimits;
 use cellfs_base::thresholds::Thresholds;
@@ -42,8 +43,8 @@ pub struct PeerConfig {
     pub protocol: u16,
     /// Whether the node tells members that it respects ordered directories. False only in tests.
     pub knows_ordering: bool,
-    /// Whether the node tells members that it knows the latest merge rules. False only in tests.
-    pub knows_latest_rules: bool,
+    /// The latest merge rules that the node claims to know. Earlier than [`MergeRules::LATEST`] only in tests.
+    pub known_rules: MergeRules,
     /// A cell with more members keeps few links, and gossips with partial digests.
     pub small_cell_members_max: usize,
     /// A link that a large cell has made on demand ends after this much time without use.
@@ -55,8 +56,8 @@ pub struct PeerConfig {
     pub refuses_first_release: Arc<AtomicBool>,
     /// Set while the cell has ordered directories or limits of volumes, which an older release would ignore.
     pub needs_ordering: Arc<AtomicBool>,
-    /// Set once the cell has switched to the latest merge rules. A member's hello can set it too.
-    pub has_switched_rules: Arc<AtomicBool>,
+    /// The merge rules to which the cell has switched. A member's hello can raise them too.
+    pub cell_rules: Arc<CellRules>,
     /// Supervises the tasks that live as long as the network.
     pub jobs: Jobs,
 }
@@ -79,11 +80,11 @@ impl PeerConfig {
             reach: ReachOptions::default(),
             refuses_first_release: Arc::default(),
             needs_ordering: Arc::default(),
-            has_switched_rules: Arc::default(),
+            cell_rules: Arc::default(),
             jobs: Jobs::default(),
             protocol: PROTOCOL_VERSION,
             knows_ordering: true,
-            knows_latest_rules: true,
+            known_rules: MergeRules::LATEST,
             small_cell_members_max: Thresholds::current().small_cell_members,
             link_idle_max: Duration::from_secs(30),
             bulk_round_trip_max: Duration::from_millis(10),

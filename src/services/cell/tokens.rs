@@ -6,9 +6,11 @@
 
 mod address;
 pub mod allowance;
+pub mod bindings;
 pub mod commands;
 pub mod links;
 pub mod named;
+pub mod passwords;
 mod paths;
 pub mod reach;
 pub mod ssh_keys;
@@ -25,7 +27,8 @@ use cellfs_base::id::NodeId;
 use cellfs_base::sync::{read_lock, write_lock};
 use cellfs_base::{clock, durable, text_file};
 
-use self::named::{TokenHash, TokenIndex, hash_secret};
+use self::named::{NamedToken, SECRET_PREFIX, TokenHash, TokenIndex, hash_secret};
+use self::passwords::GuessLimits;
 use crate::members::MemberService;
 use crate::settings::SettingsService;
 use crate::volumes::VolumeService;
@@ -58,8 +61,9 @@ pub struct AccessTokens {
     created: i64,
     /// Rebuilt by the first request after the settings change.
     named: RwLock<TokenIndex>,
-    /// Signs the credentials of SSH sessions, which thus are valid in this process only.
+    /// Signs the credentials of SSH sessions and of unlocked links, which thus are valid in this process only.
     session_key: [u8; 32],
+    guesses: GuessLimits,
 }
 
 // Not derived, so that no secret reaches a log.
@@ -113,6 +117,7 @@ impl AccessTokens {
             created,
             named: RwLock::default(),
             session_key: random_bytes()?,
+            guesses: GuessLimits::default(),
         })
     }
 }
@@ -131,6 +136,9 @@ impl TokenService {
                 Err(_) => own(AccessRights::Write),
             },
             _ => match self.verify_credential(token) {
+                Some(secret) if secret.starts_with(SECRET_PREFIX) => {
+                    self.find_named(&hash_secret(secret), |link| link.grant.clone())?
+                }
                 Some(fingerprint) => self.authorize_key(fingerprint)?,
                 None => self.authorize_named(&hash)?,
             },
@@ -148,6 +156,12 @@ impl TokenService {
     }
 
     fn authorize_named(&self, hash: &TokenHash) -> Option<AccessGrant> {
+        let grant = self.find_named(hash, |token| token.grant.clone());
+        grant.filter(|grant| !grant.terms.has_password)
+    }
+
+    /// Reads from the named token with this hash, if it is valid.
+    fn find_named<T>(&self, hash: &TokenHash, read: impl FnOnce(&NamedToken) -> T) -> Option<T> {
         // A former member hears of no further revocation.
         if !self.members.peers()?.is_member(self.members.id()) {
             return None;
@@ -162,8 +176,7 @@ impl TokenService {
             index = read_lock(&self.secrets.named);
         }
         let token = index.find(hash, now_s())?;
-        self.is_trusted_creator(token.creator)
-            .then(|| token.grant.clone())
+        self.is_trusted_creator(token.creator).then(|| read(token))
     }
 
     fn is_of_removed_volume(&self, grant: &AccessGrant) -> bool {

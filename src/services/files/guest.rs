@@ -7,7 +7,7 @@
 //! meaning. The uploads that a node is
 //! receiving, and those that it has counted, together fit the link's size.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 
@@ -20,12 +20,15 @@ use cellfs_base::precondition::RequestConditions;
 use cellfs_base::sync::lock;
 use cellfs_control::failure::CommandError;
 use cellfs_model::merge::databases::{database_name, sidecar_names};
+use cellfs_volume::Volume;
 use cellfs_volume::fs::by_path::{
-    PathChange, PathEdit, PathError, PathRefusal, PathVisibility, WriteAttributes,
+    PathChange, PathEdit, PathError, PathReader, PathRefusal, WriteAttributes,
 };
 use futures::future::BoxFuture;
 
 use super::call::AdmittedGuest;
+use super::free_names::{ArrivingPaths, list_alternatives};
+use super::sight::ClientSight;
 use super::store::FilesStore;
 use super::{
     ClientCredentials, Files, FilesCall, FilesError, FilesResult, ReceivedBody, UploadSource,
@@ -67,6 +70,7 @@ pub struct GuestUploads {
     pub(crate) store: Arc<FilesStore>,
     /// By the name of the link, the bytes of the uploads that are not counted yet.
     pub(crate) arriving: Mutex<HashMap<String, u64>>,
+    pub(crate) paths: ArrivingPaths,
 }
 
 cellfs_base::opaque_debug!(GuestUploads);
@@ -76,7 +80,7 @@ impl GuestUploads {
     pub async fn add(
         &self,
         mut call: FilesCall,
-        path: VolumePath,
+        mut path: VolumePath,
         entry: GuestEntry<'_>,
     ) -> FilesResult<()> {
         let grant =
@@ -91,7 +95,20 @@ impl GuestUploads {
                 .into());
         };
         self.store.check_takes_writes()?;
-        let new_directories = self.check_name(&call.volume, &grant, &path).await?;
+        check_names(&path.names()[grant.path.names().len()..])?;
+        let is_directory = matches!(entry, GuestEntry::Directory);
+        let reuses_directory = is_directory && grant.terms.upload_only;
+        let mut reservation = None;
+        let new_directories = if grant.terms.upload_only {
+            let choose =
+                |arriving| self.find_free_path(&call.volume, &grant, &path, is_directory, arriving);
+            let reserved = self.paths.reserve(&call.volume, choose).await?;
+            path = reservation.insert(reserved).path().clone();
+            // The room that is left must not tell which directories exist.
+            (path.names().len() - grant.path.names().len()).saturating_sub(1) as u64
+        } else {
+            self.check_place(&call.volume, &grant, &path).await?
+        };
 
         let mut claim = RoomClaim {
             uploads: self,
@@ -126,53 +143,82 @@ impl GuestUploads {
             }
         };
         // After a fault of a node, the file may exist.
-        if outcome
-            .as_ref()
-            .is_err_and(|error| !error.is_fault_of_node())
+        if !reuses_directory
+            && outcome
+                .as_ref()
+                .is_err_and(|error| !error.is_fault_of_node())
         {
             claim.give_back().await;
         }
-        outcome.map(drop).map_err(|error| match error {
-            FilesError::Path(PathRefusal::ConditionFailed(path, _)) => {
-                PathRefusal::Exists(path).into()
+        match outcome {
+            Ok(_) => Ok(()),
+            Err(FilesError::Path(PathRefusal::ConditionFailed(..))) if reuses_directory => Ok(()),
+            Err(FilesError::Path(PathRefusal::ConditionFailed(path, _))) => {
+                Err(PathRefusal::Exists(path).into())
             }
-            other => other,
-        })
+            Err(other) => Err(other),
+        }
     }
 
-    /// Fails unless the guest may use a name. Returns how many directories above it are missing.
-    async fn check_name(
+    /// Returns the path for an upload through a link that shows nothing. Each name that is taken gives way to a free one,
+    /// but an ordinary directory is used again. `arriving` has the paths of other uploads.
+    async fn find_free_path(
+        &self,
+        volume: &VolumeName,
+        grant: &AccessGrant,
+        wanted: &VolumePath,
+        is_directory: bool,
+        arriving: HashSet<VolumePath>,
+    ) -> FilesResult<VolumePath> {
+        let volume = self.store.volume(volume)?;
+        let wanted = wanted.clone();
+        let grant = grant.clone();
+        let find = move |store: &FilesStore| {
+            let reader = open_for_upload(store, &volume, &grant, &grant.path)?;
+            let names = wanted.names();
+            let mut path = grant.path.clone();
+            for (index, name) in names.iter().enumerate().skip(grant.path.names().len()) {
+                let needs_directory = is_directory || index + 1 < names.len();
+                for candidate in list_alternatives(name) {
+                    let free = path.join(&candidate);
+                    let is_usable = match reader.snapshot.find(&free).map_err(PathError::from)? {
+                        Some(found) => {
+                            needs_directory
+                                && found.dir.is_some()
+                                && !reader.hides(&free, needs_directory)?
+                        }
+                        None => {
+                            (needs_directory || !arriving.contains(&free))
+                                && !has_partner(&reader, &path, &candidate)?
+                        }
+                    };
+                    if is_usable {
+                        path = free;
+                        break;
+                    }
+                }
+            }
+            refuse_ignored(&reader, &path)?;
+            Ok(path)
+        };
+        self.store.on_disk(find).await
+    }
+
+    /// Fails unless the guest may add an entry at a path. Returns how many directories above it are missing.
+    async fn check_place(
         &self,
         volume: &VolumeName,
         grant: &AccessGrant,
         path: &VolumePath,
     ) -> FilesResult<u64> {
-        let refuse = |why| FilesError::from(CommandError::refused(why).hint("choose another name"));
         let names = path.names();
         let depth = grant.path.names().len();
-        // Such files can set rules for the volume, or run commands in a shell or an editor.
-        if names[depth..]
-            .iter()
-            .any(|name| name.as_bytes().starts_with(b"."))
-        {
-            return Err(refuse("a link takes no name that begins with a dot"));
-        }
-
-        if names[depth..].iter().any(is_reserved_by_programs) {
-            return Err(refuse(CHANGES_MEANING));
-        }
-
         let volume = self.store.volume(volume)?;
         let path = path.clone();
-        let shared = grant.path.clone();
+        let grant = grant.clone();
         let check = move |store: &FilesStore| {
-            let reader = store.open_reader(&volume, &path, None, PathVisibility::Clone)?;
-            let reader = reader.with_present_below(Some(depth));
-            // An upload must not bring back a directory that its owner has moved or deleted.
-            reader.require(&shared)?;
-            if reader.hides_file_or_directory(&path)? {
-                return Err(refuse("the directory ignores this name"));
-            }
+            let reader = open_for_upload(store, &volume, &grant, &path)?;
+            refuse_ignored(&reader, &path)?;
             if reader.find(&path)?.is_some() {
                 return Err(PathRefusal::Exists(path).into());
             }
@@ -185,21 +231,63 @@ impl GuestUploads {
                 present += 1;
             }
             // Only the first new name has neighbours that the guest has not made.
-            for partner in list_partners(&names[present]) {
-                let partner = VolumePath::from_names(&[&names[..present], &[partner]].concat());
-                if reader
-                    .snapshot
-                    .find(&partner)
-                    .map_err(PathError::from)?
-                    .is_some()
-                {
-                    return Err(refuse(CHANGES_MEANING));
-                }
+            let dir = VolumePath::from_names(&names[..present]);
+            if has_partner(&reader, &dir, &names[present])? {
+                return Err(refuse(CHANGES_MEANING));
             }
             Ok((names.len() - present - 1) as u64)
         };
         self.store.on_disk(check).await
     }
+}
+
+fn refuse(why: &str) -> FilesError {
+    CommandError::refused(why)
+        .hint("choose another name")
+        .into()
+}
+
+/// Fails unless a guest may use these names, whatever the directory has.
+fn check_names(names: &[EntryName]) -> FilesResult<()> {
+    // Such files can set rules for the volume, or run commands in a shell or an editor.
+    if names.iter().any(|name| name.as_bytes().starts_with(b".")) {
+        return Err(refuse("a link takes no name that begins with a dot"));
+    }
+    if names.iter().any(is_reserved_by_programs) {
+        return Err(refuse(CHANGES_MEANING));
+    }
+    Ok(())
+}
+
+/// Opens the present as the link has it, with all finished writes to `path`. Blocking.
+fn open_for_upload(
+    store: &FilesStore,
+    volume: &Volume,
+    grant: &AccessGrant,
+    path: &VolumePath,
+) -> FilesResult<PathReader> {
+    let reader = ClientSight::of(grant).open(store, volume, path, None)?;
+    // An upload must not bring back a directory that its owner has moved or deleted.
+    reader.require(&grant.path)?;
+    Ok(reader)
+}
+
+fn refuse_ignored(reader: &PathReader, path: &VolumePath) -> FilesResult<()> {
+    if reader.hides_file_or_directory(path)? {
+        return Err(refuse("the directory ignores this name"));
+    }
+    Ok(())
+}
+
+/// Returns whether a file of a directory would change its meaning beside a new file of this name.
+fn has_partner(reader: &PathReader, dir: &VolumePath, name: &EntryName) -> FilesResult<bool> {
+    for partner in list_partners(name) {
+        let found = reader.snapshot.find(&dir.join(&partner));
+        if found.map_err(PathError::from)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns whether programs would obey a file of this name, whatever the directory has now. With `HEAD`, git takes the

@@ -11,10 +11,10 @@ use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::listing::EntryDescription;
 use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
-use cellfs_volume::fs::by_path::PathVisibility;
 use cellfs_volume::history::view::{HeadInfo, View};
 
 use super::operation::{PathContents, StoredContent};
+use super::sight::ClientSight;
 
 const CAPACITY_BYTES: usize = 16 << 20;
 /// An estimate of an entry's memory besides its content and path.
@@ -25,8 +25,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 512;
 pub(super) struct HotFileKey {
     pub(super) volume: VolumeName,
     pub(super) path: VolumePath,
-    pub(super) visibility: PathVisibility,
-    pub(super) present_below: Option<usize>,
+    pub(super) sight: ClientSight,
 }
 
 #[derive(Debug)]

@@ -246,15 +246,14 @@ impl Files {
         link.0.write_u8(ACCEPTED).await?;
         let (demand, mut operation) =
             limit_silence(timeouts::TRANSFER, link.receive_json()).await??;
-        if let ForwardedOperation::InPresent(read) = operation {
-            if let ClientCredentials::Forwarded(vouched) = &mut credentials {
-                vouched.0.terms.present_only = true;
-            }
-            operation = *read;
+        if let ClientCredentials::Forwarded(vouched) = &mut credentials {
+            operation = ForwardedOperation::restrict(operation, &mut vouched.0);
         }
         let call = &mut FilesCall::new(credentials, grant.volume, demand);
         match operation {
-            ForwardedOperation::InPresent(_) => return Err(io::ErrorKind::InvalidData.into()),
+            ForwardedOperation::InPresent(_) | ForwardedOperation::OfLink(..) => {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
             ForwardedOperation::Stat(path, at) => {
                 link.send_json(self.stat(call, path, at).await).await?;
             }

@@ -17,7 +17,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cellfs_base::access::AccessGrant;
+use cellfs_base::access::{AccessGrant, LinkTarget};
 use cellfs_base::content::ContentReader;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
@@ -95,16 +95,32 @@ pub(super) enum ForwardedOperation {
     WriteOnce(WriteOperation, String),
     /// A read for a client that may see only the present. An earlier release cannot decode it, and so shows nothing.
     InPresent(Box<Self>),
+    /// A read through a link that has this target. Only a cell without earlier releases has such a target.
+    OfLink([u8; 16], Box<Self>),
 }
 
 impl ForwardedOperation {
     /// Adds the terms of the client's grant to a read.
     pub(super) fn within(self, grant: &AccessGrant) -> Self {
-        if grant.terms.present_only {
-            Self::InPresent(Box::new(self))
-        } else {
-            self
+        match grant.target {
+            Some(LinkTarget::Tenures(target)) => Self::OfLink(target, Box::new(self)),
+            _ if grant.terms.present_only => Self::InPresent(Box::new(self)),
+            _ => self,
         }
+    }
+
+    /// Undoes [`Self::within`] on the leader.
+    pub(super) fn restrict(self, grant: &mut AccessGrant) -> Self {
+        let read = match self {
+            Self::InPresent(read) => read,
+            Self::OfLink(target, read) => {
+                grant.target = Some(LinkTarget::Tenures(target));
+                read
+            }
+            other => return other,
+        };
+        grant.terms.present_only = true;
+        *read
     }
 }
 

@@ -108,12 +108,8 @@ impl FilesStore {
             return Ok(contents);
         }
         self.on_disk(move |store| {
-            let HotFileKey {
-                path, visibility, ..
-            } = &key;
-            let reader = store.open_reader(&volume, path, at.as_deref(), *visibility)?;
-            let reader = reader.with_present_below(key.present_below);
-            let contents = read_contents(&volume, &reader, path, &page)?;
+            let reader = key.sight.open(store, &volume, &key.path, at.as_deref())?;
+            let contents = read_contents(&volume, &reader, &key.path, &page)?;
             if at.is_none() {
                 store.hot_files.put(key, &reader.view, &contents);
             }

@@ -7,7 +7,7 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::access::AccessGrant;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::disk_reserve::RoomUse;
@@ -30,6 +30,7 @@ use super::hot_files::{HotFileCache, HotFileKey};
 use super::link::{self, ForwardOutcome, ForwardedGrant};
 use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
 use super::paths::KnownUpload;
+use super::sight::{ClientSight, visibility_of};
 use super::upload::ReceivedBody;
 use super::upload::UploadRoom;
 use crate::approval::{ApprovalService, WriteProposal};
@@ -62,14 +63,6 @@ pub(crate) struct FilesStore {
     pub(crate) edits: EditQueue,
     /// Held from judging the conditions of an object until the catalog has the change.
     pub(crate) object_changes: tokio::sync::Mutex<()>,
-}
-
-/// A read token sees what a clone has, which is not the ignored files.
-pub(super) fn visibility_of(grant: &AccessGrant) -> PathVisibility {
-    match grant.rights {
-        AccessRights::Read => PathVisibility::Clone,
-        _ => PathVisibility::Folder,
-    }
 }
 
 /// Returns whether an operation only makes the root directory, which creates the volume.
@@ -429,11 +422,11 @@ impl FilesBackend for Arc<FilesStore> {
     ) -> BoxFuture<'a, FilesResult<PathStatus>> {
         Box::pin(async move {
             let volume = self.volume(volume)?;
-            let visibility = visibility_of(grant);
-            let depth = grant.depth_of_present();
+            let sight = ClientSight::of(grant);
             let stat = move |store: &FilesStore| {
-                let reader = store.open_reader(&volume, &path, at.as_deref(), visibility)?;
-                Ok(reader.with_present_below(depth).stat(&path)?)
+                Ok(sight
+                    .open(store, &volume, &path, at.as_deref())?
+                    .stat(&path)?)
             };
             self.on_disk(stat).await
         })
@@ -452,8 +445,7 @@ impl FilesBackend for Arc<FilesStore> {
                     let key = HotFileKey {
                         volume: volume.name().clone(),
                         path,
-                        visibility: visibility_of(grant),
-                        present_below: grant.depth_of_present(),
+                        sight: ClientSight::of(grant),
                     };
                     self.read_path(volume, key, at, page).await
                 }

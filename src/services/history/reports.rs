@@ -192,6 +192,8 @@ pub enum SkipReason {
     Local,
     /// The file was deleted shortly before the removal of its directory, perhaps on purpose.
     DeletedEarlier,
+    /// The `.gitignore` that hid the file from clones is missing.
+    Unprotected,
 }
 
 impl SkipReason {
@@ -202,6 +204,9 @@ impl SkipReason {
             Self::Expired => "that version is older than the retention policy, and has expired",
             Self::Purged => "that version was purged",
             Self::Local => "a local entry has that path, and would hide the restored one",
+            Self::Unprotected => {
+                "the .gitignore that hid the file is missing, so clones and links would get it"
+            }
             Self::DeletedEarlier => "it was deleted shortly before the rest of the directory",
             Self::Unavailable => {
                 "no connected node has that version; it may have expired under an earlier policy, or been purged on the nodes that had it"
@@ -215,6 +220,9 @@ impl SkipReason {
         match self {
             Self::Expired | Self::Purged => "cellfs log FILE marks such versions",
             Self::Local => "copy the old version from .cellfs/at, or remove the local entry first",
+            Self::Unprotected => {
+                "restore that .gitignore first, or write a new one, and then restore the file by its path"
+            }
             Self::DeletedEarlier => {
                 "restore such a file by its path, or the directory with --at and an earlier time"
             }

@@ -28,6 +28,7 @@ use tokio::runtime::Handle;
 use super::HistoryService;
 use super::commands::RestoreCommand;
 use super::reports::{ChangeReport, RestorePreview, SkipReason, SkippedPath};
+use super::unprotected::list_unprotected;
 use crate::handover::holdings::{self, HoldingCheck};
 use crate::handover::wire::ContentName;
 use crate::inventory::kinds::{ContentKind, CopyHolding};
@@ -60,8 +61,8 @@ struct RestorableContent {
     past: VolumeSnapshot,
     /// See [`RestoreSource::pointers`].
     pointers: HashMap<Oid, Oid>,
-    /// The entries at paths that are local now.
-    hidden: HashSet<EntryKey>,
+    /// The entries that must not come back to their paths.
+    barred: HashMap<EntryKey, SkipReason>,
     /// The verdicts on large content. `None` during the first plan.
     large: Option<HashMap<Oid, Option<SkipReason>>>,
 }
@@ -70,8 +71,8 @@ impl RestorableContent {
     fn find_obstacle(&self, entry: &SnapshotEntry) -> Option<SkipReason> {
         let volume = &self.volume;
         let blob = entry.blob;
-        if self.hidden.contains(&key_of(entry)) {
-            return Some(SkipReason::Local);
+        if let Some(reason) = self.barred.get(&key_of(entry)) {
+            return Some(*reason);
         }
         if !entry.kind.has_bytes() {
             return None;
@@ -346,19 +347,24 @@ impl HistoryService {
         } else {
             past
         };
-        let mut hidden = HashSet::new();
+        let unprotected = list_unprotected(&volume, &past, &path)?.into_iter();
+        let mut barred =
+            HashMap::from_iter(unprotected.map(|entry| (key_of(&entry), SkipReason::Unprotected)));
         let local_entries = volume.local_entries()?;
         for local in local_entries.into_iter().filter_map(|entry| entry.path) {
             if path.starts_with(&local) {
                 return Err(refusal(&path, &spec, SkipReason::Local));
             }
-            hidden.extend(past.find(&local)?.as_ref().map(key_of));
+            barred.extend(
+                past.find(&local)?
+                    .map(|entry| (key_of(&entry), SkipReason::Local)),
+            );
         }
 
         let mut content = RestorableContent {
             volume,
             past,
-            hidden,
+            barred,
             pointers: HashMap::new(),
             large: None,
         };

@@ -1,4 +1,4 @@
-//! Makes the commit that switches a volume to the latest merge rules.
+//! Makes the commit that switches a volume to later merge rules.
 //!
 //! The commit is a checkpoint, so it has the state and the content commit of the view. Every later
 //! commit inherits its rules. Threads: any that may block.
@@ -8,26 +8,25 @@ use cellfs_base::format::MergeRules;
 use crate::history::writer::CommitWriter;
 use crate::{Volume, VolumeResult};
 
-/// Returns whether the volume has commits, but none with the latest merge rules.
+/// Returns whether the volume has commits, but none with these merge rules or later ones.
 #[must_use]
-pub fn is_due(volume: &Volume) -> bool {
-    let rules = volume.view().rules();
-    rules.is_some_and(|rules| rules < MergeRules::LATEST)
+pub fn is_due(volume: &Volume, rules: MergeRules) -> bool {
+    volume.view().rules().is_some_and(|present| present < rules)
 }
 
 /// Makes the switch, if it is due. Older releases cannot read the volume afterwards.
 ///
 /// # Errors
 /// Fails on a read-only member, and on an object store or journal error.
-pub fn commit(volume: &Volume) -> VolumeResult<()> {
-    volume.run_on_worker(|worker| {
+pub fn commit(volume: &Volume, rules: MergeRules) -> VolumeResult<()> {
+    volume.run_on_worker(move |worker| {
         worker.commit_due()?;
-        if !is_due(worker.volume) {
+        if !is_due(worker.volume, rules) {
             return Ok(());
         }
         let view = worker.volume.view();
         let mut switch = worker.next_commit(&view);
-        switch.rules = Some(MergeRules::LATEST);
+        switch.rules = Some(rules);
         worker.install(&view, &view.new_stage(), switch)
     })?
 }

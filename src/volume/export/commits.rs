@@ -7,6 +7,7 @@
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashSet};
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
@@ -32,6 +33,8 @@ use crate::history::view::HeadInfo;
 pub(super) const REWRITTEN: &[u8] = b"done";
 /// The value of [`EXPORT_HEADER`] in commits whose export reads `.gitignore` only as git does.
 const FIRST_RULES: &[u8] = b"1";
+/// The first value of [`EXPORT_HEADER`] with which clones get no trash.
+const TRASH_RULES: u8 = 3;
 
 /// The most record commits that stay known between two exports.
 const KEPT_RECORDS_MAX: usize = 4096;
@@ -226,8 +229,11 @@ impl CommitExporter {
         for id in self.comparable_commits(objects, &input.predecessors)? {
             let exported = self.exported(id);
             let was_pushed = exported.status == ExportStatus::Pushed;
+            let parent = git_commit::read(objects, &id)?;
             parents.push(ParentTree {
-                content: Some(git_commit::read(objects, &id)?.tree),
+                content: Some(parent.tree),
+                // A pushed commit has no version, and what it has in a trash is tracked.
+                has_third_rules: has_third_rules(if was_pushed { &input.commit } else { &parent }),
                 exported: Some(git_commit::read(objects, &exported.id)?.tree),
                 is_pushed: if input.commit.parents.contains(&id) {
                     is_forced || was_pushed
@@ -252,6 +258,7 @@ impl CommitExporter {
                 .commit
                 .header(EXPORT_HEADER)
                 .is_some_and(|rules| rules != FIRST_RULES),
+            has_third_rules: has_third_rules(&input.commit),
             is_pointer: &|blob| Ok(read_pointer(from.repo, blob)?.is_some()),
             is_large: &|path| match &input.state {
                 Some(state) => is_large(from.src, state, path).map(Some),
@@ -283,6 +290,17 @@ impl CommitExporter {
             }
         }
     }
+}
+
+/// Whether a folder commit or a derived merge was made under version 4 of the merge rules, or a later one.
+fn has_third_rules(commit: &GitCommit) -> bool {
+    let read = |header| {
+        str::from_utf8(commit.header(header)?)
+            .ok()?
+            .parse::<u8>()
+            .ok()
+    };
+    read(EXPORT_HEADER) >= Some(TRASH_RULES) || read(MERGE_HEADER) >= Some(MergeRules::V4.number())
 }
 
 /// Whether a node made the commit. `git commit --amend` copies the headers but not the committer.

@@ -122,6 +122,20 @@ impl CloneFilter {
             .any(|commit| commit.hides(name, is_directory))
     }
 
+    /// Returns whether a pattern names a file of the directory. A hidden file has none while its `.gitignore` is missing.
+    #[must_use]
+    pub fn names_file(&self, name: &[u8]) -> bool {
+        let mut commits = self.commits.iter();
+        commits.any(|commit| commit.rules.hides_file_at(&[name.to_vec()]))
+    }
+
+    /// Returns whether the directory itself has a `.gitignore`.
+    #[must_use]
+    pub fn has_ignore_file(&self) -> bool {
+        let mut commits = self.commits.iter();
+        commits.any(|commit| commit.content.contains_key(listing::IGNORE_FILE))
+    }
+
     /// Returns the filter of a subdirectory.
     ///
     /// # Errors
@@ -174,8 +188,16 @@ impl HistoryExport {
     /// # Errors
     /// Fails if the history cannot be read or exported.
     pub fn clone_filter(&self, view: &View, past: &[Oid]) -> VolumeResult<CloneFilter> {
-        let current = view.contents();
-        let ids: BTreeSet<Oid> = current.chain(past.iter().copied()).collect();
+        let ids = Vec::from_iter(view.contents().chain(past.iter().copied()));
+        self.past_filter(view, &ids)
+    }
+
+    /// Returns the filter of the content commits `ids` alone, which lie in the history of the view.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read or exported.
+    pub fn past_filter(&self, view: &View, ids: &[Oid]) -> VolumeResult<CloneFilter> {
+        let ids = BTreeSet::from_iter(ids.iter().copied());
         let tree_of = |id| git_commit::read(&*view.stage, &id).map(|commit| Some(commit.tree));
         let mut commits = Vec::new();
         for id in ids {

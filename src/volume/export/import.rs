@@ -36,7 +36,9 @@ pub(super) fn import_tree(
     pushed: Oid,
 ) -> RecordResult<Oid> {
     let trees = [content, exported, pushed].map(Some);
-    let mut frame = ImportFrame::open(objects, Vec::new(), trees, DirectoryRules::default())?;
+    // A client that has received a file of a trash may also delete it.
+    let rules = DirectoryRules::showing_trashes();
+    let mut frame = ImportFrame::open(objects, Vec::new(), trees, rules)?;
     let mut stack = Vec::new();
     loop {
         if let Some(name) = frame.remaining.pop_first() {

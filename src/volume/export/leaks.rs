@@ -44,6 +44,8 @@ pub(super) struct NewestDirectory {
     content: TreeListing,
     exported: TreeListing,
     rules: DirectoryRules,
+    /// `content` is from an earlier commit.
+    is_gone: bool,
 }
 
 impl NewestDirectory {
@@ -56,9 +58,14 @@ impl NewestDirectory {
         self.is_absent(name) && self.rules.ignores_file(name)
     }
 
-    /// Lists the blobs of the files that the rules hide from clones.
+    /// Lists the blobs of the files that clones lack, also while the `.gitignore` that named them is missing.
     pub(super) fn hidden_blobs(&self) -> impl Iterator<Item = Oid> {
-        let hidden = self.content.iter().filter(|(name, _)| self.is_hidden(name));
+        let is_withheld =
+            |name: &[u8]| self.is_hidden(name) || !self.is_gone && self.is_absent(name);
+        let hidden = self
+            .content
+            .iter()
+            .filter(move |(name, _)| is_withheld(name));
         hidden.filter_map(|(_, entry)| (!entry.is_tree()).then_some(entry.id))
     }
 }
@@ -272,6 +279,7 @@ pub(super) fn visit_directories<T>(
             content,
             exported,
             rules,
+            is_gone: content_tree.is_none(),
         };
         visit(&dir, changed)?;
     }

@@ -12,6 +12,7 @@ use std::rc::Rc;
 
 use bstr::ByteSlice;
 use cellfs_base::text_file::UTF8_BOM;
+use cellfs_model::merge::trash::is_trash;
 use cellfs_model::record::RecordResult;
 use cellfs_storage::git::objects::ObjectStore;
 use gix_attributes::search::{MetadataCollection, Outcome};
@@ -105,6 +106,9 @@ pub(super) struct DirectoryRules {
     /// As in git, no pattern can include a file below an ignored directory.
     inside_ignored: bool,
     inside_withheld: bool,
+    /// A trash holds files that have left the reach of their patterns, so clones get none. Earlier commits keep theirs.
+    shows_trashes: bool,
+    inside_trash: bool,
 }
 
 /// How to read a `.gitignore` that git misreads.
@@ -115,6 +119,14 @@ enum PatternReading {
 }
 
 impl DirectoryRules {
+    /// Returns the rules at the root of a commit whose export treats a trash like any other directory.
+    pub(super) fn showing_trashes() -> Self {
+        Self {
+            shows_trashes: true,
+            ..Self::default()
+        }
+    }
+
     /// Adds the directory's own rule files.
     pub(super) fn load(
         &mut self,
@@ -156,12 +168,20 @@ impl DirectoryRules {
             prefix: [&self.prefix, name, b"/"].concat(),
             inside_ignored: self.ignores(name, is_directory),
             inside_withheld: self.withholds(name, is_directory),
+            shows_trashes: self.shows_trashes,
+            inside_trash: self.hides_as_trash(name, is_directory),
         }
+    }
+
+    fn hides_as_trash(&self, name: &[u8], is_directory: bool) -> bool {
+        let parent = self.prefix.rsplit_str("/").nth(1).unwrap_or_default();
+        self.inside_trash || !self.shows_trashes && is_directory && is_trash(name, parent)
     }
 
     /// Compares the rules of the same directory in two trees.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.chain.fingerprint == other.chain.fingerprint
+            && self.shows_trashes == other.shows_trashes
     }
 
     /// Returns an entry's path from the root.
@@ -212,7 +232,7 @@ impl DirectoryRules {
         let named = self.inside_ignored
             || is_displaced(name)
             || self.names(name, is_directory, PatternReading::AsGit);
-        named && !self.attributes(name).clone_ignored
+        self.hides_as_trash(name, is_directory) || named && !self.attributes(name).clone_ignored
     }
 
     /// Whether a `.gitignore` that git misreads, or that nobody can read, may name an entry.

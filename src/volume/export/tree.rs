@@ -20,6 +20,16 @@ pub(super) struct ParentTree {
     pub(super) exported: Option<Oid>,
     /// Whether a git client made the commit. Both forms are then the same.
     pub(super) is_pushed: bool,
+    /// See [`TreeExport::has_third_rules`].
+    pub(super) has_third_rules: bool,
+}
+
+fn root_rules(has_third_rules: bool) -> DirectoryRules {
+    if has_third_rules {
+        DirectoryRules::default()
+    } else {
+        DirectoryRules::showing_trashes()
+    }
 }
 
 /// The inputs of one tree's export.
@@ -32,6 +42,8 @@ pub(super) struct TreeExport<'a> {
     pub(super) is_refresh: bool,
     /// Whether [`DirectoryRules::withholds`] applies. Earlier commits keep their exported ids.
     pub(super) guards_misread_rules: bool,
+    /// Whether version 3 of the export applies: a trash counts as ignored, and a hidden file without a pattern stays hidden through a save.
+    pub(super) has_third_rules: bool,
     pub(super) is_pointer: &'a dyn Fn(&Oid) -> RecordResult<bool>,
     /// Whether the record at a path is a large file; `None` if the commit has no records.
     pub(super) is_large: &'a dyn Fn(&[u8]) -> RecordResult<Option<bool>>,
@@ -69,6 +81,12 @@ impl ParentDirectory {
                 .is_some_and(|entry| !entry.is_tree())
     }
 
+    /// Whether clones lack a file although no pattern names it.
+    fn hides_unnamed(&self, name: &[u8]) -> bool {
+        let is_file = self.content.get(name).is_some_and(ListedObject::is_file);
+        is_file && !self.exports_file(name) && !self.rules.ignores_file(name)
+    }
+
     fn has(&self, name: &[u8], entry: ListedObject) -> bool {
         self.content.get(name).is_some_and(|own| own.id == entry.id)
     }
@@ -100,8 +118,8 @@ impl TreeExport<'_> {
         let parents = self
             .parents
             .iter()
-            .map(|parent| (*parent, DirectoryRules::default()));
-        let mut frame = self.open(tree, DirectoryRules::default(), parents)?;
+            .map(|parent| (*parent, root_rules(parent.has_third_rules)));
+        let mut frame = self.open(tree, root_rules(self.has_third_rules), parents)?;
         let mut stack = Vec::new();
         loop {
             if let Some((name, entry)) = frame.remaining.pop_first() {
@@ -201,6 +219,7 @@ impl TreeExport<'_> {
                 content: listing::subtree(&parent.content, &name),
                 exported: listing::subtree(&parent.exported, &name),
                 is_pushed: parent.is_pushed,
+                has_third_rules: self.has_third_rules,
             };
             (trees, parent.rules.enter(&name))
         });
@@ -266,6 +285,11 @@ impl TreeExport<'_> {
             stays_hidden = true;
             let was_named = parent.rules.ignores_file(name) || parent.rules.withholds_file(name);
             findings.needs_refresh |= was_named;
+        }
+        // Without its pattern, a save would reveal the file: first as a backup, and then as a new file.
+        if self.has_third_rules && !stays_hidden {
+            stays_hidden =
+                list_save_partners(name).any(|other| parents().any(|p| p.hides_unnamed(&other)));
         }
         // A hidden file that loses its name in a conflict stays hidden as the copy.
         let was_hidden =
@@ -368,6 +392,23 @@ impl TreeExport<'_> {
         frame.output.insert(ATTRIBUTES_FILE.to_vec(), entry);
         Ok(())
     }
+}
+
+/// Lists the names under which a save may keep the other version of a file. Exported ids depend on the list.
+fn list_save_partners(name: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    const MARKS: [&str; 6] = ["~", ".bak", ".old", ".orig", ".tmp", "_original"];
+    let marked = MARKS
+        .iter()
+        .map(move |mark| [name, mark.as_bytes()].concat());
+    let plain = MARKS
+        .iter()
+        .filter_map(|mark| name.strip_suffix(mark.as_bytes()));
+    // vim puts a dot before the name of a swap file, unless the name has one.
+    let swapped = name.strip_suffix(b".swp");
+    let swapped = swapped
+        .into_iter()
+        .chain(swapped.and_then(|stem| stem.strip_prefix(b".")));
+    marked.chain(plain.chain(swapped).map(<[u8]>::to_vec))
 }
 
 /// A directory in a submodule's place turns the link into a conflict copy. Clients get the link

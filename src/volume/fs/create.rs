@@ -14,6 +14,7 @@ use cellfs_model::record::model::FileKind;
 
 use super::local_save::is_private_mode;
 use super::patches::{initial_fields, pending_version, set_fields, write_bytes};
+use super::tenures::NameArrival;
 use super::{CallerCredentials, FolderName, FsResult, InodeStat, VolumeFs, acl, attr_at, save};
 use crate::error::VolumeError;
 use crate::inodes::inode::{
@@ -199,11 +200,19 @@ impl VolumeFs {
             })],
         };
         patches.extend(set_fields(id, initial_fields(attr, &xattrs)));
+        let at = FolderName::new(dir, &name);
+        let continued = self.tenure_judge().judge_creation(&table, at);
+        let arrival = NameArrival {
+            file: id,
+            continued: continued.filter(|_| kind == FileKind::File),
+        };
+        patches.extend(arrival.patch());
         if !bytes.is_empty() {
             patches.push(write_bytes(id, 0, bytes, now));
         }
 
         let since = self.log_name_change(&mut table, patches, &[dir], now)?;
+        arrival.note(&mut table, at);
         let ino = table.fresh_ino();
         let shown = new_entry(table.inode(dir)?, &name, id, kind, attr);
         add_inode(&mut table, ino, shown, attr, bytes, open);

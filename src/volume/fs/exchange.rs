@@ -7,6 +7,7 @@ use rustix::fs::RenameFlags;
 
 use super::names::{created_file_id, is_inside};
 use super::patches::from_changes;
+use super::tenures::NameArrival;
 use super::{FolderName, FsResult, RawFolderName, VolumeFs, save};
 use crate::error::VolumeError;
 use crate::inodes::inode::ChildEntry;
@@ -46,8 +47,28 @@ impl VolumeFs {
         let forth = self.move_changes(&mut table, one, None, to)?;
         let back = self.move_changes(&mut table, other, None, from)?;
         let split_ids = [created_file_id(&forth), created_file_id(&back)];
-        let patches = from_changes([forth, back].concat());
+        let mut patches = from_changes([forth, back].concat());
+        // A program may save by an exchange with its temporary file, and may name the two in either order.
+        let mut arrivals = Vec::new();
+        for (moved, replaced, at, new_id) in [
+            (one, other, to, split_ids[0]),
+            (other, one, from, split_ids[1]),
+        ] {
+            let is_younger = table.inode(moved)?.created_ms > table.inode(replaced)?.created_ms;
+            let continued = self
+                .tenure_judge()
+                .judge_rename(&table, moved, at, Some(replaced));
+            let arrival = NameArrival {
+                file: new_id.unwrap_or(table.inode(moved)?.id()),
+                continued: continued.filter(|_| is_younger),
+            };
+            patches.extend(arrival.patch());
+            arrivals.push((arrival, at));
+        }
         let since = self.log_name_change(&mut table, patches, &[from.dir, to.dir], now)?;
+        for (arrival, at) in arrivals {
+            arrival.note(&mut table, at);
+        }
         let moves = [(one, from.dir, to), (other, to.dir, from)];
         for (ino, _, FolderName { dir, name }) in moves.into_iter().rev() {
             table.set_child(dir, name.clone(), ChildEntry::Bound { ino, since });

@@ -136,6 +136,7 @@ impl VolumeFs {
         let entry = self.log_name_change(table, from_changes(changes), &[dir], now)?;
         let notice = self.name_notice(table, at, Some(ino), None);
         save::note_vacated_name(&self.volume, table, ino, at, None);
+        self.tenure_judge().note_departure(table, ino, at, None);
         table.set_child(dir, name.clone(), ChildEntry::Absent { since: entry });
         table.mark_removed(ino, now);
         if let Some(successor) = successor {

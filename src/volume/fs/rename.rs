@@ -16,6 +16,7 @@ use super::local_save::RULE_FILES;
 use super::names::{RenameMode, created_file_id, is_inside};
 use super::patches::from_changes;
 use super::save::{NameSuccessor, ResumedFile, SavedOverFile};
+use super::tenures::NameArrival;
 use super::trash::TrashCrossing;
 use super::{FolderName, FsResult, RawFolderName, VolumeFs, save};
 use crate::Volume;
@@ -136,9 +137,25 @@ impl VolumeFs {
     ) -> FsResult<[Option<CacheInvalidation>; 2]> {
         let (effect, planned) = self.plan_rename(table, op, seen)?;
         patches.extend(planned);
+        let judge = self.tenure_judge();
+        // A save over a file leaves that file's location, and so its tenure, as it is.
+        let placed = match &effect {
+            RenameEffect::Save { .. } => None,
+            RenameEffect::Resume(resumed) => Some(resumed.id),
+            RenameEffect::Move { new_id } => new_id.or(Some(table.inode(op.moved)?.id())),
+        };
+        let arrival = placed.map(|file| NameArrival {
+            file,
+            continued: judge.judge_rename(table, op.moved, op.to, op.target),
+        });
+        patches.extend(arrival.and_then(NameArrival::patch));
         let mut dirs = vec![op.from.dir, op.to.dir];
         dirs.dedup();
         let entry = self.log_name_change(table, patches, &dirs, now)?;
+        judge.note_departure(table, op.moved, op.from, Some(op.to.name));
+        if let Some(arrival) = arrival {
+            arrival.note(table, op.to);
+        }
         let notices = [
             self.name_notice(table, op.from, Some(op.moved), None),
             self.name_notice(table, op.to, op.target, Some(op.moved)),

@@ -108,7 +108,7 @@ pub(super) struct SaveCandidate<'a> {
 }
 
 impl<'a> SaveCandidate<'a> {
-    fn of(inode: &'a VolumeInode) -> Self {
+    pub(super) fn of(inode: &'a VolumeInode) -> Self {
         let age_ms = clock::now_ms().saturating_sub(inode.created_ms);
         Self {
             name: inode.shown.name.as_bytes(),

@@ -280,7 +280,10 @@ fn a_wide_tree_is_journaled_as_a_delta_only_after_the_switch_of_the_rules() {
     a.flush_all().unwrap();
     for has_switched in [false, true] {
         if has_switched {
-            a.store().follow_switch(Arc::new(true.into()));
+            a.store()
+                .follow_switch(Arc::new(cellfs_base::format::CellRules::new(
+                    cellfs_base::format::MergeRules::LATEST,
+                )));
         }
         put(&folder, &name(0), &has_switched.to_string());
         a.flush_all().unwrap();

@@ -77,9 +77,9 @@ pub trait CommitStorage: Send + Sync {
     }
 
     /// Returns whether [`Self::hold`] may get deltas. Earlier releases cannot read them, and refuse the node's state only
-    /// after the switch of the merge rules.
+    /// after the switch to version 3 of the merge rules.
     fn allows_deltas(&self) -> bool {
-        self.first_rules() == MergeRules::LATEST
+        self.first_rules() >= MergeRules::V3
     }
 }
 
@@ -244,6 +244,7 @@ impl PreparedCommit {
             seconds: context.author_seconds(self.stamp),
             message,
             placed: merge_view::placed_files(context.source(stage), &self.state, changes)?,
+            rules: self.rules.unwrap_or_else(|| context.disk.first_rules()),
         };
         self.content = Some(merge_view::write_content_commit(stage, new)?);
         Ok(())

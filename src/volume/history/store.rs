@@ -7,10 +7,9 @@
 mod times;
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use cellfs_base::format::MergeRules;
+use cellfs_base::format::{CellRules, MergeRules};
 use cellfs_base::id::{FileId, NodeId, Oid, VolumeName};
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
@@ -57,9 +56,9 @@ pub struct VolumeStore {
     /// The latest table of refs, with the id of the blob that the table was derived from.
     ref_table: Mutex<Option<(Oid, Arc<RefTable>)>>,
     arrivals: times::ArrivalWatch,
-    /// Set once the cell has switched to the latest merge rules. Absent during recovery, so that a
+    /// The merge rules of the cell. Absent during recovery, so that a
     /// repeated recovery makes the same commit.
-    has_switched: OnceLock<Arc<AtomicBool>>,
+    cell_rules: OnceLock<Arc<CellRules>>,
     /// Set on a node that keeps backups.
     pub(crate) deletion_guard: OnceLock<Box<dyn DeletionGuard>>,
 }
@@ -87,15 +86,15 @@ impl VolumeStore {
             graph: GraphCache::with_landmarks(landmarks),
             ref_table: Mutex::default(),
             arrivals: times::ArrivalWatch::default(),
-            has_switched: OnceLock::new(),
+            cell_rules: OnceLock::new(),
             deletion_guard: OnceLock::new(),
         }
     }
 
-    /// Gives the volume's first commit the latest merge rules, if `has_switched` is set by then. From then on, the journal may
-    /// also hold deltas.
-    pub fn follow_switch(&self, has_switched: Arc<AtomicBool>) {
-        self.has_switched.get_or_init(|| has_switched);
+    /// Gives the volume's first commit the merge rules that the cell has by then. From version 3 on, the journal may also
+    /// hold deltas.
+    pub fn follow_switch(&self, cell_rules: Arc<CellRules>) {
+        self.cell_rules.get_or_init(|| cell_rules);
     }
 
     pub(crate) fn view(&self) -> View {
@@ -250,9 +249,7 @@ impl CommitStorage for VolumeStore {
     }
 
     fn first_rules(&self) -> MergeRules {
-        match self.has_switched.get() {
-            Some(flag) if flag.load(Ordering::SeqCst) => MergeRules::LATEST,
-            _ => MergeRules::V2,
-        }
+        let rules = self.cell_rules.get().map(|rules| rules.get());
+        rules.unwrap_or_default()
     }
 }

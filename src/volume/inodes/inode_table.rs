@@ -125,6 +125,7 @@ pub struct InodeTable {
     pub(crate) vacated: LruCache<(InodeNumber, EntryName), VacatedName>,
     /// The same for clients without a mount, by the id of the directory.
     pub(crate) vacated_paths: LruCache<(FileId, EntryName), VacatedPath>,
+    pub(crate) tenures: super::name_tenures::NameTenures,
     /// Inodes forgotten by the kernel whose numbers or times cannot be derived from the view.
     pub(crate) forgotten: LruCache<FileId, ForgottenInode>,
     pub(crate) next_ino: InodeNumber,
@@ -182,6 +183,7 @@ impl InodeTable {
             root_attr_state: None,
             vacated: LruCache::new(VACATED_MAX),
             vacated_paths: LruCache::new(VACATED_MAX),
+            tenures: Default::default(),
             forgotten: LruCache::unbounded(),
             next_ino: FIRST_FRESH,
             growth: GrowthChecks::default(),

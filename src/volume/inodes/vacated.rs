@@ -13,6 +13,7 @@ use cellfs_model::merge::trash::INFO_SUFFIX;
 use cellfs_model::merge::visible::{VersionRef, VisibleEntry};
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
 use cellfs_model::record::model::Record;
+use cellfs_model::record::tenure::Tenure;
 
 use super::inode::{InodeAttr, InodeNumber};
 use crate::history::view::HeadInfo;
@@ -103,6 +104,7 @@ pub(crate) struct VacatedName {
 #[derive(Debug, Clone)]
 pub(crate) struct VacatedPath {
     pub(crate) file: FormerFile,
+    pub(crate) tenure: Option<Tenure>,
     /// The directory and the name of the backup, or `None` if the file was deleted.
     pub(crate) moved: Option<(Vec<FileId>, EntryName)>,
     /// The heads at that moment, which have seen the files that existed then.

@@ -67,6 +67,8 @@ fn describe_rights(token: &TokenSummary) -> Markup {
         @if let Some(limit) = terms.upload_bytes {
             ", " (format_bytes(token.uploaded_bytes.unwrap_or(0))) " of " (format_bytes(limit)) " uploaded"
         }
+        @if terms.upload_only { ", shows nothing" }
+        @if terms.has_password { ", password" }
     }
 }
 

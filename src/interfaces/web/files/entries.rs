@@ -2,10 +2,12 @@
 
 use cellfs_base::listing::PageEntry;
 use cellfs_base::readable::format_bytes;
+use cellfs_services::tokens::links::PathLinks;
 use maud::{Markup, html};
 
 use super::order::{FolderOrder, SortColumn};
 use super::preview::is_picture;
+use super::share::mark_if_shared;
 use super::thumbnail;
 use crate::web::address::{PageAddress, escape};
 use crate::web::request::VolumePlace;
@@ -80,6 +82,7 @@ pub(super) fn table(
     at: Option<&str>,
     order: Option<FolderOrder>,
     entries: &[&PageEntry],
+    shared: &PathLinks,
 ) -> Markup {
     let is_editable = folder.request.may_write() && at.is_none();
     let may_share = folder.request.is_owner() && at.is_none();
@@ -111,6 +114,7 @@ pub(super) fn table(
                             (icon(symbol_of(entry)))
                             (name(entry.name.as_bytes()))
                             @if kind == "directory" { span.unseen { " (folder)" } }
+                            (mark_if_shared(shared, &place))
                         } }
                         td.size { @if kind != "directory" { (format_bytes(entry.description.size)) } }
                         td.when { @if entry.description.modified > 0 { (time(entry.description.modified)) } }
@@ -135,6 +139,7 @@ pub(super) fn grid(
     at: Option<&str>,
     order: FolderOrder,
     entries: &[&PageEntry],
+    shared: &PathLinks,
 ) -> Markup {
     let tiles = entries
         .iter()
@@ -156,6 +161,7 @@ pub(super) fn grid(
                             span.symbol { (icon(symbol_of(entry))) }
                         }
                         (name(entry.name.as_bytes()))
+                        (mark_if_shared(shared, &place))
                     }
                 }
             }

@@ -33,8 +33,10 @@ pub(super) async fn show(
         }
         _ => None,
     };
+    let shared = super::share::find_links(place, at).await?;
     let body = html! {
         (past_notice(place, at))
+        (super::share::describe_links(&shared))
         header.title {
             div { (breadcrumbs(place, "files", at)) h1 { (name(place.name())) } }
             div.actions {

@@ -1,16 +1,52 @@
-//! The button Share: the question, and the new link.
+//! The button Share: the question, the new link, and the marks of what is shared.
 
+use cellfs_base::secret_text::SecretText;
 use cellfs_base::{duration, size};
-use cellfs_services::tokens::links::ShareCommand;
+use cellfs_services::tokens::links::{FindLinksCommand, PathLinks, ShareCommand};
 use cellfs_services::tokens::reach::{LinkAudience, ReachCommand};
-use maud::html;
+use maud::{Markup, html};
 
 use crate::web::address::PageAddress;
 use crate::web::error::PageResult;
 use crate::web::layout::{ActionOutcome, MainTab, PageView};
 use crate::web::qr_code;
 use crate::web::request::VolumePlace;
-use crate::web::widgets::{copyable, name, sentence, unreached};
+use crate::web::widgets::{badge, copyable, name, sentence, unreached};
+
+/// Returns the links that concern a place. Only the owner learns of them.
+pub(super) async fn find_links(place: &VolumePlace<'_>, at: Option<&str>) -> PageResult<PathLinks> {
+    if !place.request.is_owner() || at.is_some() {
+        return Ok(PathLinks::default());
+    }
+    place
+        .request
+        .run(FindLinksCommand(place.to_command()))
+        .await
+}
+
+/// Says through which links guests reach the place of a page.
+pub(super) fn describe_links(shared: &PathLinks) -> Markup {
+    html! {
+        div #links data-live hidden[shared.links.is_empty()] {
+            @for link in &shared.links {
+                p.notice.blue {
+                    "Shared by the link " a href=(PageAddress::new("tokens")) { (name(&link.name)) }
+                    " to /" (name(link.path.as_bytes()))
+                    @if link.upload_only { ", for uploads only" } "."
+                }
+            }
+        }
+    }
+}
+
+/// Marks an entry of a directory that is the target of a link.
+pub(super) fn mark_if_shared(shared: &PathLinks, entry: &VolumePlace<'_>) -> Markup {
+    let is_shared = shared
+        .links_below
+        .iter()
+        .any(|link| link.path == entry.path);
+    html! { @if is_shared { " " (badge("blue", "Shared")) } }
+}
 
 pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let is_folder = place.stat(None).await?.kind == "directory";
@@ -20,7 +56,7 @@ pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
         p {
             "Whoever has the link can read " strong { (name(place.name())) }
             @if is_folder { " and everything in it, except the files that " code { ".gitignore" } " names" }
-            ". The link follows later changes, and shows no earlier versions."
+            ". The link follows later changes, and shows no earlier versions. It ends when you delete or move what it shows."
         }
         div.fields {
             label { "Valid for" select name="expires" {
@@ -32,7 +68,11 @@ pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
                     option value="" { "No" } option value="100M" { "Up to 100 MiB" }
                     option value="1G" { "Up to 1 GiB" } option value="10G" { "Up to 10 GiB" }
                 } }
+                label { "The guest sees the files" select name="upload-only" {
+                    option value="" { "Yes" } option value="1" { "No, only adds files" }
+                } }
             }
+            label { "Password, if the link is to need one" input name="password" autocomplete="off"; }
         }
     };
     let button = html! { button.primary { "Create the link" } };
@@ -58,6 +98,8 @@ pub(crate) async fn create(place: &VolumePlace<'_>) -> PageResult<ActionOutcome>
         name: None,
         expires_s: request.parsed("expires", "validity", duration::parse)?,
         upload_bytes: request.parsed("upload", "size", size::parse_with_unit)?,
+        upload_only: request.fields.has("upload-only"),
+        password: request.fields.text("password").map(SecretText),
         host: None,
     });
     let link = link.await?;

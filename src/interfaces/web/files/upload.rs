@@ -6,6 +6,7 @@
 use std::io;
 
 use bytes::Bytes;
+use cellfs_base::readable::format_bytes;
 use cellfs_base::tasks;
 use cellfs_services::files::{FilesError, GuestEntry, UploadSource};
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
@@ -17,9 +18,9 @@ use maud::{Markup, html};
 use crate::api::form::{FormDecoder, FormError};
 use crate::http::{self, ResponseBody, drain_body, next_buffer};
 use crate::web::error::PageResult;
-use crate::web::layout::{ActionOutcome, is_from_script};
+use crate::web::layout::{ActionOutcome, MainTab, PageView, is_from_script};
 use crate::web::request::{PageRequest, VolumePlace};
-use crate::web::widgets::{PageIcon, icon, name};
+use crate::web::widgets::{PageIcon, empty_state, icon, name};
 
 pub(super) fn form(folder: &VolumePlace<'_>) -> Markup {
     html! {
@@ -30,8 +31,29 @@ pub(super) fn form(folder: &VolumePlace<'_>) -> Markup {
     }
 }
 
+/// Renders the only page of a link that shows nothing.
+pub(super) fn show_drop_page(folder: &VolumePlace<'_>) -> PageView {
+    let request = folder.request;
+    let room = request.gateway.tokens.upload_room(&request.session.token);
+    let body = html! {
+        header.title {
+            div { h1 { "Send files" } }
+            div.actions { (form(folder)) }
+        }
+        p #room.muted data-live { "You can add " (format_bytes(room)) " more." }
+        ul #uploads.uploads aria-live="polite" {}
+        section.card.flush {
+            (empty_state(PageIcon::Upload, "Drop files here to send them. Neither you nor other guests can see what was sent."))
+        }
+    };
+    PageView::new(MainTab::Files, "Send files", body)
+}
+
 /// Answers with the tag of the entry that an upload would replace, or with nothing.
 pub(crate) async fn show_tag(request: &PageRequest) -> PageResult<Response<ResponseBody>> {
+    if request.grant.terms.upload_only {
+        return Ok(http::text(StatusCode::OK, ""));
+    }
     let target = request.place()?.below(request.fields.bytes("name"))?;
     let tag = target.find(None).await?.map(|found| found.etag);
     Ok(http::text(StatusCode::OK, tag.unwrap_or_default()))

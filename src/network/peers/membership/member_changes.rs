@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cellfs_base::clock;
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::NodeId;
 
 use super::role::MemberRole;
@@ -40,7 +41,7 @@ impl PeerNetwork {
     ) -> Result<InviteTicket, PeersError> {
         self.may_invite()?;
         // The switch of the merge rules keeps out the releases that take a writer for a stranger.
-        if role == MemberRole::Writer && !self.core.config.has_switched() {
+        if role == MemberRole::Writer && self.cell_rules() < MergeRules::V3 {
             return Err(PeersError::TooOldForWriters);
         }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::NodeId;
 use cellfs_base::{clock, timeouts};
 
@@ -156,10 +157,10 @@ impl PeerNetwork {
         disputes.any(|dispute| dispute.accuser == node || dispute.accused == node)
     }
 
-    /// Returns whether the cell has switched to the latest merge rules, after which it has no older node.
+    /// Returns the merge rules to which the cell has switched. It has no node that lacks them.
     #[must_use]
-    pub fn has_switched_rules(&self) -> bool {
-        self.core.config.has_switched()
+    pub fn cell_rules(&self) -> MergeRules {
+        self.core.config.cell_rules.get()
     }
 
     /// Returns how far the acts of each key with a certificate count.

@@ -1,5 +1,7 @@
 //! Tests for admission and for the reasons of refusals.
 
+use cellfs_base::format::{CellRules, MergeRules};
+
 use super::*;
 use crate::peers::error::PeerRefusal;
 use crate::peers::links::hello::PROTOCOL_VERSION;
@@ -237,31 +239,38 @@ async fn an_older_release_is_refused_while_directories_are_ordered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switch_of_the_merge_rules_spreads_and_refuses_older_releases() {
-    use std::sync::atomic::Ordering::SeqCst;
+    for pair in MergeRules::ALL.windows(2) {
+        check_switch(pair[0], pair[1]).await;
+    }
+}
 
+async fn check_switch(earlier: MergeRules, later: MergeRules) {
     let refused = |node: &PeerTestNode, why: PeerRefusal| {
         node.saw(|event| matches!(event, PeerEvent::Refused { reason, .. } if *reason == why)) > 0
     };
     let a = PeerTestNode::found("a").await;
     let mut old = PeerTestNode::join("old", &a.ticket(1).await).await;
-    old.config.knows_latest_rules = false;
+    old.config.known_rules = earlier;
     let old = old.restart().await;
     until("known as old", || {
-        a.has_link(&old) && a.peers.knew_latest_rules(old.peers.node()) == Some(false)
+        a.has_link(&old) && a.peers.rules_known_to(old.peers.node()) == Some(earlier)
     })
     .await;
 
     // A machine that has switched alone must wait while the cell has a connected old member.
     let mut late = PeerTestNode::join("late", &a.ticket(1).await).await;
-    late.config.has_switched_rules = Arc::new(true.into());
+    late.config.cell_rules = Arc::new(CellRules::new(later));
     let late = late.restart().await;
     until("held off", || refused(&late, PeerRefusal::AwaitsUpgrade)).await;
-    assert!(!a.config.has_switched_rules.load(SeqCst));
+    assert!(a.peers.cell_rules() < later);
 
     old.peers.set_paused(true);
-    until("followed", || a.config.has_switched_rules.load(SeqCst)).await;
+    until("followed", || a.peers.cell_rules() == later).await;
     old.peers.set_paused(false);
-    let too_old = PeerRefusal::Version { theirs: 3, ours: 2 };
+    let too_old = PeerRefusal::Version {
+        theirs: later.number().into(),
+        ours: earlier.number().into(),
+    };
     until("refused", || refused(&old, too_old.clone())).await;
     assert!(!old.has_link(&a));
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cellfs_base::format::MergeRules;
 use cellfs_base::jobs;
 use cellfs_control::command;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -140,7 +141,7 @@ impl MemberService {
         unreached.retain(|member| {
             peers.may_administer(member.node)
                 && (uninformed.contains(&member.node)
-                    || peers.knew_latest_rules(member.node) == Some(false))
+                    || peers.rules_known_to(member.node) == Some(MergeRules::V2))
         });
         Ok(TicketReport {
             tickets: vec![self.describe_ticket(&ticket)],

@@ -30,13 +30,14 @@ pub(crate) enum SettingKind {
     Retention,
     Token,
     LinkUploads,
+    LinkTarget,
     SshKey,
     Mirror,
     Ordering,
 }
 
 /// The start of the keys of each kind.
-const PREFIXES: [(&str, SettingKind); 19] = [
+const PREFIXES: [(&str, SettingKind); 20] = [
     ("layout/copies", SettingKind::Copies),
     ("layout/heal-after", SettingKind::HealAfter),
     ("layout/facts/", SettingKind::Facts),
@@ -53,6 +54,7 @@ const PREFIXES: [(&str, SettingKind); 19] = [
     ("retention/", SettingKind::Retention),
     ("token/", SettingKind::Token),
     ("link-uploads/", SettingKind::LinkUploads),
+    ("link-targets/", SettingKind::LinkTarget),
     ("ssh-key/", SettingKind::SshKey),
     ("mirror/", SettingKind::Mirror),
     ("ordering", SettingKind::Ordering),
@@ -93,9 +95,10 @@ pub(super) fn is_open_to_writer(key: &str, value: Option<&[u8]>, writer: NodeId)
     match SettingKind::split(key) {
         Some((SettingKind::Facts | SettingKind::Drain, node)) => node == id,
         Some((SettingKind::Volume, _)) => value == Some(&[]),
-        Some((SettingKind::DeletedVolume | SettingKind::LinkUploads, rest)) => {
-            rest.split_once('/').is_some_and(|(_, node)| node == id)
-        }
+        Some((
+            SettingKind::DeletedVolume | SettingKind::LinkUploads | SettingKind::LinkTarget,
+            rest,
+        )) => rest.split_once('/').is_some_and(|(_, node)| node == id),
         Some((SettingKind::Restore, rest)) => {
             rest.split_once('/').is_some_and(|(node, _)| node == id)
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use cellfs_control::failure::{CommandError, CommandResult};
 
 use super::TokenService;
-use super::named::{TokenHash, hash_secret};
+use super::named::TokenHash;
 use crate::settings::map::CellSettings;
 
 fn key_prefix(name: &str) -> String {
@@ -38,7 +38,11 @@ impl TokenService {
         let Some(grant) = self.authorize(secret) else {
             return 0;
         };
-        let used = count_used(&self.settings.current(), &grant.name, &hash_secret(secret));
+        let used = count_used(
+            &self.settings.current(),
+            &grant.name,
+            &self.hash_behind(secret),
+        );
         grant.terms.upload_bytes.unwrap_or(0).saturating_sub(used)
     }
 
@@ -47,7 +51,7 @@ impl TokenService {
         let grant = self.authorize(secret);
         let grant =
             grant.ok_or_else(|| CommandError::refused("the link has expired, or was revoked"))?;
-        let hash = hash_secret(secret);
+        let hash = self.hash_behind(secret);
         let key = format!("{}{}", key_prefix(&grant.name), self.members.id());
         let add = move |old: Option<&[u8]>| {
             let count = decode_count(old, &hash).saturating_add_signed(bytes);

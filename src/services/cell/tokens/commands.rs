@@ -1,18 +1,23 @@
 //! Declares and serves `cellfs token` and `url`.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use cellfs_base::access::{AccessGrant, AccessRights, TokenTerms};
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::command;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
 use cellfs_model::record::git_tree;
-use cellfs_network::peers::MemberInfo;
+use cellfs_network::peers::{MemberInfo, PeerNetwork};
 use serde::{Deserialize, Serialize};
 
-use super::named::{TokenRecord, format_secret, hash_secret, list_tokens, token_key};
+use super::bindings::TargetPresence;
+use super::named::{
+    NamedToken, TokenHash, TokenRecord, format_secret, hash_secret, list_tokens, token_key,
+};
 use super::reach::ReachCommand;
 use super::{TokenService, address, allowance, now_s, random_bytes};
 use crate::blocking::Blocking;
@@ -65,6 +70,8 @@ cellfs_base::state_enum! {
         Revoked = "revoked",
         /// The token's creator was forgotten, or its volume was removed.
         Void = "void",
+        /// The target of the link was deleted or moved away.
+        Ended = "ended",
     }
 }
 
@@ -138,14 +145,15 @@ impl TokenService {
                 present_only: command.present_only,
                 ..TokenTerms::default()
             };
-            this.create_token(command, terms).await
+            let secret = format_secret(&random_bytes()?);
+            this.create_token(command, terms, secret, None).await
         });
         table.add(self, |this, RevokeTokenCommand { name }| async move {
             this.revoke_token(&name).await
         });
         table.add(self, |this, ListTokensCommand| async move {
             Ok(TokenResponse {
-                tokens: this.summarize_tokens(None),
+                tokens: this.blocking(|this| this.summarize_with_targets()).await?,
                 ..TokenResponse::default()
             })
         });
@@ -167,10 +175,11 @@ impl TokenService {
         self: &Arc<Self>,
         request: NewTokenCommand,
         terms: TokenTerms,
+        secret: String,
+        password: Option<TokenHash>,
     ) -> CommandResult<TokenResponse> {
         let name = request.name;
         AccessGrant::check_name(&name).map_err(CommandError::usage)?;
-        let secret = format_secret(&random_bytes()?);
         let volume = request.volume.unwrap_or_else(|| self.volumes.default_id());
         let volume = (!request.all_volumes).then_some(volume);
         let created = now_s();
@@ -178,6 +187,7 @@ impl TokenService {
             hash: hash_secret(&secret),
             rights: request.rights,
             terms,
+            password,
             volume: volume.clone(),
             path: request.path.as_bytes().to_vec(),
             created,
@@ -235,11 +245,22 @@ impl TokenService {
         }
         let has_terms = |token: &TokenSummary| token.terms != Some(TokenTerms::default());
         if response.tokens.iter().any(has_terms) {
-            // Release 0.2.0 stores a token with terms, but does not accept it.
+            // Release 0.2.0 stores a token with terms, but does not accept it. Release 0.3.0 does so with the later terms.
+            let mut terms = response.tokens.iter().filter_map(|token| token.terms);
+            let has_later_terms = terms.any(|terms| terms.upload_only || terms.has_password);
+            let is_too_old = |peers: &Arc<PeerNetwork>, node| {
+                if has_later_terms {
+                    peers
+                        .rules_known_to(node)
+                        .is_some_and(|rules| rules < MergeRules::V4)
+                } else {
+                    peers.is_linked_to_older_release(node)
+                }
+            };
             let peers = self.members.peers();
             let mut old = self.members.others();
             old.retain(|member| {
-                peers.is_some_and(|peers| peers.is_linked_to_older_release(member.node))
+                peers.is_some_and(|peers| is_too_old(peers, member.node))
                     && !response.outdated.contains(&member.name)
             });
             response
@@ -249,21 +270,45 @@ impl TokenService {
         response
     }
 
+    /// Returns the state of a token, as far as the settings show it.
+    pub(super) fn state_of(&self, token: &NamedToken) -> TokenState {
+        if !self.is_trusted_creator(token.creator) || self.is_of_removed_volume(&token.grant) {
+            TokenState::Void
+        } else if token.record.is_expired(now_s()) {
+            TokenState::Expired
+        } else if token.binding.has_ended {
+            TokenState::Ended
+        } else {
+            TokenState::Valid
+        }
+    }
+
+    /// Describes all tokens. A link whose target is gone has ended before the settings say so. Blocking.
+    fn summarize_with_targets(&self) -> CommandResult<Vec<TokenSummary>> {
+        let mut ended = HashSet::new();
+        for link in self.list_open_links() {
+            if link.binding.target.is_some() && self.look_for_target(&link)? == TargetPresence::Gone
+            {
+                ended.insert(link.grant.name);
+            }
+        }
+        let mut tokens = self.summarize_tokens(None);
+        for token in tokens
+            .iter_mut()
+            .filter(|token| ended.contains(&token.name))
+        {
+            token.state = TokenState::Ended;
+        }
+        Ok(tokens)
+    }
+
     /// Describes all tokens, or the token with the given name.
     pub fn summarize_tokens(&self, name: Option<&str>) -> Vec<TokenSummary> {
         let settings = self.settings.current();
         let selected = list_tokens(&settings).filter(|t| name.is_none_or(|n| n == t.grant.name));
         let summaries =
             selected.map(|token| TokenSummary {
-                state: match () {
-                    () if !self.is_trusted_creator(token.creator)
-                        || self.is_of_removed_volume(&token.grant) =>
-                    {
-                        TokenState::Void
-                    }
-                    () if token.record.is_expired(now_s()) => TokenState::Expired,
-                    () => TokenState::Valid,
-                },
+                state: self.state_of(&token),
                 uploaded_bytes: token.record.terms.upload_bytes.map(|_| {
                     allowance::count_used(&settings, &token.grant.name, &token.record.hash)
                 }),

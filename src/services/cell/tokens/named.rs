@@ -11,6 +11,7 @@ use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::path::VolumePath;
 use serde::{Deserialize, Serialize};
 
+use super::bindings::LinkBinding;
 use crate::settings::map::CellSettings;
 
 const KEY_PREFIX: &str = "token/";
@@ -19,6 +20,8 @@ pub const SECRET_PREFIX: &str = "cellfs_";
 
 /// The format of a token without further terms, which every release with tokens accepts.
 const PLAIN_FORMAT: u8 = 1;
+/// The format of release 0.3.0, which knows neither passwords nor links that show nothing.
+const FIRST_TERMS_FORMAT: u8 = 2;
 
 /// The hash of a token's secret.
 pub type TokenHash = [u8; 32];
@@ -60,16 +63,45 @@ pub struct TokenRecord {
     /// The further terms, which follow the other fields from version 2 on.
     #[serde(skip)]
     pub terms: TokenTerms,
+    /// The keyed hash of a link's password, which follows the terms from version 3 on.
+    #[serde(skip)]
+    pub password: Option<TokenHash>,
+}
+
+/// The terms of [`FIRST_TERMS_FORMAT`]. The order of the fields is part of the format.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct FirstTerms {
+    present_only: bool,
+    link: bool,
+    upload_bytes: Option<u64>,
+}
+
+/// The terms that version 3 adds. The order of the fields is part of the format.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct LaterTerms {
+    upload_only: bool,
+    password: Option<TokenHash>,
 }
 
 impl TokenRecord {
     /// Encodes the record as the value of a setting.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let encoded = if self.terms == TokenTerms::default() {
-            postcard::to_extend(self, vec![PLAIN_FORMAT])
+        let first = FirstTerms {
+            present_only: self.terms.present_only,
+            link: self.terms.link,
+            upload_bytes: self.terms.upload_bytes,
+        };
+        let later = LaterTerms {
+            upload_only: self.terms.upload_only,
+            password: self.password,
+        };
+        let encoded = if later != LaterTerms::default() {
+            postcard::to_extend(&(self, first, later), vec![format::TOKENS])
+        } else if first != FirstTerms::default() {
+            postcard::to_extend(&(self, first), vec![FIRST_TERMS_FORMAT])
         } else {
-            postcard::to_extend(&(self, self.terms), vec![format::TOKENS])
+            postcard::to_extend(self, vec![PLAIN_FORMAT])
         };
         encoded.unwrap_or_default()
     }
@@ -80,12 +112,27 @@ impl TokenRecord {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (&version, fields) = bytes.split_first()?;
         let (record, rest): (Self, _) = postcard::take_from_bytes(fields).ok()?;
-        let (terms, rest) = match version {
-            PLAIN_FORMAT => (TokenTerms::default(), rest),
-            format::TOKENS => postcard::take_from_bytes(rest).ok()?,
+        let (first, rest) = match version {
+            PLAIN_FORMAT => (FirstTerms::default(), rest),
+            FIRST_TERMS_FORMAT | format::TOKENS => postcard::take_from_bytes(rest).ok()?,
             _ => return None,
         };
-        rest.is_empty().then_some(Self { terms, ..record })
+        let (later, rest) = match version {
+            format::TOKENS => postcard::take_from_bytes(rest).ok()?,
+            _ => (LaterTerms::default(), rest),
+        };
+        let terms = TokenTerms {
+            present_only: first.present_only,
+            link: first.link,
+            upload_bytes: first.upload_bytes,
+            upload_only: later.upload_only,
+            has_password: later.password.is_some(),
+        };
+        rest.is_empty().then_some(Self {
+            terms,
+            password: later.password,
+            ..record
+        })
     }
 
     /// Whether the token has expired at the Unix time `now`.
@@ -104,6 +151,8 @@ pub struct NamedToken {
     pub record: TokenRecord,
     /// The node that created the token.
     pub creator: NodeId,
+    /// What the members have stored about a link's target.
+    pub binding: LinkBinding,
 }
 
 /// Lists the tokens by name.
@@ -112,7 +161,12 @@ pub fn list_tokens(settings: &CellSettings) -> impl Iterator<Item = NamedToken> 
         let record = TokenRecord::decode(entry.value.as_ref()?)?;
         let name = entry.key.strip_prefix(KEY_PREFIX)?;
         AccessGrant::check_name(name).ok()?;
+        let mut binding = LinkBinding::default();
+        if record.terms.link {
+            binding = LinkBinding::read(settings, &record.hash);
+        }
         let grant = AccessGrant {
+            target: binding.target,
             volume: record.volume.clone(),
             path: VolumePath::new(&record.path).ok()?,
             terms: record.terms,
@@ -124,6 +178,7 @@ pub fn list_tokens(settings: &CellSettings) -> impl Iterator<Item = NamedToken> 
             grant,
             record,
             creator: entry.author,
+            binding,
         })
     })
 }
@@ -152,11 +207,11 @@ impl TokenIndex {
         self.digest == settings.digest()
     }
 
-    /// Returns the token with this hash, unless the token has expired at the Unix time `now`.
+    /// Returns the token with this hash, unless the token has ended, or has expired at the Unix time `now`.
     #[must_use]
     pub fn find(&self, hash: &TokenHash, now: i64) -> Option<&NamedToken> {
         let token = self.by_hash.get(hash);
-        token.filter(|token| !token.record.is_expired(now))
+        token.filter(|token| !token.binding.has_ended && !token.record.is_expired(now))
     }
 }
 
@@ -174,14 +229,24 @@ mod tests {
             created: 1,
             expires: None,
             terms: TokenTerms::default(),
+            password: None,
         };
         let released = [&[1][..], &[7; 32], b"\0\0\x01d\x02\0"].concat();
         assert_eq!(record.encode(), released);
         assert_eq!(TokenRecord::decode(&released).as_ref(), Some(&record));
 
         record.terms.present_only = true;
+        assert_eq!(record.encode(), [&[2], &released[1..], &[1, 0, 0]].concat());
+        assert_eq!(
+            TokenRecord::decode(&record.encode()).as_ref(),
+            Some(&record)
+        );
+
+        record.terms.upload_only = true;
+        assert_eq!(record.encode()[0], 3);
+        record.terms.has_password = true;
+        record.password = Some([8; 32]);
         let restricted = record.encode();
-        assert_eq!(restricted[0], 2);
         assert_eq!(TokenRecord::decode(&restricted), Some(record));
         for len in 0..restricted.len() {
             assert_eq!(TokenRecord::decode(&restricted[..len]), None);

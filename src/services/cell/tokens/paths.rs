@@ -21,7 +21,8 @@ impl TokenPaths for SettingTokenPaths {
     fn token_paths(&self) -> Vec<VolumePath> {
         let settings = self.settings.current();
         let now = now_s();
-        let valid = list_tokens(&settings).filter(|token| !token.record.is_expired(now));
+        let valid = list_tokens(&settings)
+            .filter(|token| !token.binding.has_ended && !token.record.is_expired(now));
         let grants = valid.map(|token| token.grant);
         let own = grants.filter(|grant| grant.covers(&self.volume, &grant.path));
         own.map(|grant| grant.path).collect()

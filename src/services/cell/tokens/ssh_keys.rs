@@ -150,12 +150,12 @@ impl TokenService {
         })
     }
 
-    /// Returns the text that stands for a token in the session of a client that has proved a key.
+    /// Returns the text that stands for a token in the session of a client that has proved a key, or the password of a link.
     pub fn issue_credential(&self, fingerprint: &str) -> String {
         format!("{}.{fingerprint}", self.sign_fingerprint(fingerprint))
     }
 
-    /// Returns the fingerprint for which a credential was issued.
+    /// Returns the fingerprint, or the secret of the link, for which a credential was issued.
     pub(super) fn verify_credential<'a>(&self, credential: &'a str) -> Option<&'a str> {
         let (signature, fingerprint) = credential.split_once('.')?;
         // Hashes are compared in constant time.
@@ -318,6 +318,7 @@ mod tests {
         let tokens = &services.tokens;
         let create = async |hash| {
             let record = TokenRecord {
+                password: None,
                 hash,
                 rights: AccessRights::Write,
                 terms: Default::default(),

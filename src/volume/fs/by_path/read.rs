@@ -1,10 +1,13 @@
 //! Looks up paths in the present or in the past, as far as the caller may see them.
 
+use cellfs_base::access::LinkTarget;
 use cellfs_base::listing::EntryDescription;
 use cellfs_base::path::VolumePath;
 use cellfs_model::history::conflicts::kind_name;
 use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
 use cellfs_model::history::{HistoryError, VolumeHistory};
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::merge::link_target;
 use cellfs_model::record::model::XattrName;
 use serde::{Deserialize, Serialize};
 
@@ -99,6 +102,26 @@ impl PathReader {
     pub fn with_present_below(mut self, depth: Option<usize>) -> Self {
         self.present_below = depth;
         self
+    }
+
+    /// Fails as for a missing path unless the reader's view has a link's target there.
+    ///
+    /// # Errors
+    /// Also fails if the state cannot be read.
+    pub fn require_target(
+        &self,
+        volume: &Volume,
+        path: &VolumePath,
+        target: LinkTarget,
+    ) -> PathResult<()> {
+        let at = IntentContext {
+            src: volume.source(&self.view),
+            state: &self.view.state,
+        };
+        if !link_target::has_target(at, path, target)? {
+            return Err(PathRefusal::NotFound(path.clone()).into());
+        }
+        Ok(())
     }
 
     /// Returns the entry at a path, unless the path is missing or hidden.

@@ -6,10 +6,13 @@ use cellfs_base::clock;
 use cellfs_base::format::MergeRules;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
 use cellfs_model::merge::intent::{self, EntryTarget, IntentContext, TypedBlob};
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::change::{MOUNT_OWNER, MetadataUpdate, RecordChange};
 use cellfs_model::record::commit::has_seen;
+use cellfs_model::record::model::FileKind;
+use cellfs_model::record::tenure::Tenure;
 
 use crate::fs::save::{SaveCandidate, TEMP_FILE_AGE_MS_MAX, is_backup_name, may_be_backup_name};
 use crate::history::lease_scope::LeaseResolver;
@@ -67,11 +70,59 @@ impl SavePlanner<'_> {
         let record = self.context().record(entry.id())?;
         let vacated = VacatedPath {
             file: FormerFile::new(entry, record.as_ref(), &entry.versions),
+            tenure: self.find_tenure(entry)?,
             moved: to.map(|to| (to.dirs.to_vec(), to.name.clone())),
             heads: self.view.heads.clone(),
         };
         self.volume.lock().vacated_paths.put(key, vacated);
         Ok(())
+    }
+
+    /// Returns the tenure of a regular file, if the volume's rules let a save continue it.
+    fn find_tenure(&self, entry: &VisibleEntry) -> VolumeResult<Option<Tenure>> {
+        if entry.kind.posix_kind() != FileKind::File || self.view.rules() < Some(MergeRules::V4) {
+            return Ok(None);
+        }
+        let id = entry
+            .link_records
+            .first()
+            .map_or_else(|| entry.id(), |link| link.id);
+        Ok(self
+            .context()
+            .record(id)?
+            .and_then(|record| record.tenure()))
+    }
+
+    /// Returns the change that keeps the links of `replaced`, if a plain rename of `upload` saves it. That is the case
+    /// where the file cannot keep its id, as with hard links.
+    pub(super) fn plan_tenure(
+        &self,
+        upload: &VisibleEntry,
+        replaced: &VisibleEntry,
+    ) -> VolumeResult<Option<RecordChange>> {
+        let is_save = self
+            .find_candidate(upload)?
+            .is_some_and(|(candidate, _)| candidate.saves_over(&replaced.name));
+        let tenure = self.find_tenure(replaced)?.filter(|_| is_save);
+        Ok(tenure.map(|tenure| tenure.pass_to(upload.id())))
+    }
+
+    /// Describes a file whose rename may be a save, and returns the commit that has placed it.
+    fn find_candidate<'e>(
+        &self,
+        upload: &'e VisibleEntry,
+    ) -> VolumeResult<Option<(SaveCandidate<'e>, Dot)>> {
+        let record = self.context().record(upload.id())?;
+        let place = record.as_ref().and_then(|record| record.visible_location());
+        let Some(place) = place.filter(|_| intent::is_plain_file(upload)) else {
+            return Ok(None);
+        };
+        let age_ms = clock::now_ms().saturating_sub(place.stamp.hlc.wall_ms());
+        let candidate = SaveCandidate {
+            name: upload.name.as_bytes(),
+            is_young: place.prev.is_none() && age_ms <= TEMP_FILE_AGE_MS_MAX,
+        };
+        Ok(Some((candidate, place.stamp.dot())))
     }
 
     fn find_vacated(&self, at: EntryTarget<'_>) -> Option<VacatedPath> {
@@ -142,20 +193,13 @@ impl SavePlanner<'_> {
         to: EntryTarget<'_>,
         replaced: Option<&VisibleEntry>,
     ) -> VolumeResult<Option<PlannedSave>> {
-        let record = self.context().record(upload.id())?;
-        let place = record.as_ref().and_then(|record| record.visible_location());
-        let Some(place) = place.filter(|_| intent::is_plain_file(upload)) else {
+        let Some((candidate, placed)) = self.find_candidate(upload)? else {
             return Ok(None);
         };
         // The uncommitted writes of a busy file must follow it to its new name.
         if self.volume.lock().writer_of(upload.id()).is_some() {
             return Ok(None);
         }
-        let age_ms = clock::now_ms().saturating_sub(place.stamp.hlc.wall_ms());
-        let candidate = SaveCandidate {
-            name: upload.name.as_bytes(),
-            is_young: place.prev.is_none() && age_ms <= TEMP_FILE_AGE_MS_MAX,
-        };
 
         if let Some(old) = replaced {
             if !candidate.saves_over(to.name) || !self.can_save(old)? {
@@ -176,7 +220,7 @@ impl SavePlanner<'_> {
         let existed = vacated
             .heads
             .iter()
-            .any(|head| has_seen(&head.seen, place.stamp.dot()));
+            .any(|head| has_seen(&head.seen, placed));
         let backup = vacated.moved.as_ref().map(|(_, name)| name);
         if candidate.saves_after(to.name, backup, existed) {
             self.resume(vacated, upload.content())
@@ -231,6 +275,7 @@ impl SavePlanner<'_> {
         }
 
         changes.push(intent::write_versions(id, &replaced, content));
+        changes.extend(vacated.tenure.map(|tenure| tenure.pass_to(id)));
         self.volume.lock().vacated_paths.pop(&key);
         Ok(Some(PlannedSave {
             old: vacated.file.shown,

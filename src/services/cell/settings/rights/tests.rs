@@ -55,7 +55,9 @@ fn a_writer_can_sign_only_the_listed_settings() {
                 // A new kind of setting does not compile until it is listed here.
                 let is_permitted = match kind {
                     SettingKind::Facts | SettingKind::Drain => *suffix == suffixes[1],
-                    SettingKind::DeletedVolume | SettingKind::LinkUploads => *suffix == suffixes[3],
+                    SettingKind::DeletedVolume
+                    | SettingKind::LinkUploads
+                    | SettingKind::LinkTarget => *suffix == suffixes[3],
                     SettingKind::Restore => *suffix == suffixes[5],
                     SettingKind::Volume => value == Some(b""),
                     SettingKind::Copies

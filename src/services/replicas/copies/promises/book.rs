@@ -6,11 +6,11 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use cellfs_base::format;
+use cellfs_base::format::{CellRules, MergeRules};
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::state_file::{StateFileError, StateFormat};
 use cellfs_base::sync::lock;
@@ -22,8 +22,6 @@ use super::machine::{CopyInput, CopyOutput, PromiseMachine, PromiseTable};
 /// Version 1 has the same postcard after its version byte, and no checksum.
 const FILE_FORMAT: StateFormat =
     StateFormat::new(2).migrating(|bytes| Some(bytes.strip_prefix(&[1])?.to_vec()));
-/// Differs only in the version. Every older release reads this file at its start, and refuses.
-const SWITCHED_FORMAT: StateFormat = StateFormat::new(format::PROMISES);
 /// How long a successful verification of a file stays valid.
 const VERIFIED_TTL: Duration = Duration::from_secs(6 * 3600);
 /// Maximum number of cached verification results.
@@ -57,7 +55,8 @@ pub struct PromiseBook {
     /// Signals that the machine has had an input, and may need ticks again.
     pub(super) handled: Notify,
     started: Instant,
-    refuses_older_releases: AtomicBool,
+    /// Selects the version of the file.
+    rules: CellRules,
 }
 
 impl PromiseBook {
@@ -78,16 +77,17 @@ impl PromiseBook {
             verified: Mutex::default(),
             handled: Notify::new(),
             started: Instant::now(),
-            refuses_older_releases: AtomicBool::new(false),
+            rules: CellRules::default(),
         })
     }
 
-    /// Stores the promises in a version with which no older release starts. Blocking.
-    pub fn refuse_older_releases(&self) -> io::Result<()> {
+    /// Stores the promises in a version with which no release starts that lacks `rules`. Blocking.
+    pub fn refuse_older_releases(&self, rules: MergeRules) -> io::Result<()> {
         let _writing = lock(&self.writing);
         let machine = lock(&self.machine);
-        self.refuses_older_releases.store(true, Ordering::SeqCst);
-        if SWITCHED_FORMAT
+        self.rules.raise_to(rules);
+        if self
+            .format()
             .read::<Vec<PromiseRecord>>(&self.path)
             .is_ok_and(|stored| stored.is_some())
         {
@@ -97,11 +97,7 @@ impl PromiseBook {
     }
 
     fn format(&self) -> StateFormat {
-        if self.refuses_older_releases.load(Ordering::SeqCst) {
-            SWITCHED_FORMAT
-        } else {
-            FILE_FORMAT
-        }
+        format_under(self.rules.get())
     }
 
     /// Locks the promises.
@@ -192,10 +188,19 @@ impl PromiseGuard<'_> {
     }
 }
 
+/// The formats differ only in their version. Every release reads this file at its start, and refuses a later version.
+fn format_under(rules: MergeRules) -> StateFormat {
+    match rules {
+        MergeRules::V2 => FILE_FORMAT,
+        later => StateFormat::new(later.number()),
+    }
+}
+
 fn load_promises(path: &Path) -> io::Result<StoredPromises> {
-    let stored = SWITCHED_FORMAT
-        .read(path)
-        .or_else(|_| FILE_FORMAT.read(path));
+    let mut stored = FILE_FORMAT.read(path);
+    for rules in MergeRules::LATEST.switches() {
+        stored = stored.or_else(|error| format_under(rules).read(path).map_err(|_| error));
+    }
     let records: Option<Vec<PromiseRecord>> = stored.map_err(|error| {
         let fix = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
             Some(StateFileError::Damaged) => {
@@ -255,9 +260,11 @@ mod tests {
         save_promises(FILE_FORMAT, &path, &promises).unwrap();
         assert_eq!(fs::read(&path).unwrap()[0], 2);
         let book = PromiseBook::open(path.clone()).unwrap();
-        book.refuse_older_releases().unwrap();
-        assert_eq!(fs::read(&path).unwrap()[0], 3);
-        assert_eq!(load_promises(&path).unwrap(), promises);
+        for rules in MergeRules::LATEST.switches() {
+            book.refuse_older_releases(rules).unwrap();
+            assert_eq!(fs::read(&path).unwrap()[0], rules.number());
+            assert_eq!(load_promises(&path).unwrap(), promises);
+        }
     }
 
     #[test]

@@ -72,7 +72,12 @@ impl EditPlanner<'_> {
             saved
         } else {
             self.saves.note_vacated(source, Some(target))?;
-            intent::rename(self.context, source, target, replaced, (self.allocate)())?
+            let mut changes =
+                intent::rename(self.context, source, target, replaced, (self.allocate)())?;
+            if let Some(replaced) = replaced {
+                changes.extend(self.saves.plan_tenure(source, replaced)?);
+            }
+            changes
         };
         self.changes.extend(changes);
         self.touch(&source.parents);

@@ -1,0 +1,142 @@
+//! Draws what people do with their files, as shell commands.
+
+use testkit::SeededRng;
+
+use super::audiences::FolderAudiences;
+
+pub(super) const DIRECTORIES: [&str; 3] = ["a", "b", "c"];
+/// The name that a `.gitignore` of the test can have as its pattern.
+pub(super) const SECRET_NAME: &str = ".env";
+pub(super) const TRASH: &str = ".Trash-0";
+/// The file `main` goes only with its directory.
+const NAMES: [&str; 3] = ["main", "doc", SECRET_NAME];
+const GIT: &str = "git -c user.name=Ann -c user.email=ann@example.invalid";
+
+pub(super) struct FileStep {
+    pub(super) script: String,
+    /// The entries that the script deletes or moves away, other than in a save.
+    pub(super) removed: Vec<String>,
+    pub(super) is_restore: bool,
+}
+
+impl FileStep {
+    pub(super) fn keeping(script: String) -> Self {
+        Self::removing(script, &[])
+    }
+
+    fn removing(script: String, removed: &[&str]) -> Self {
+        let removed = removed.iter().map(|path| (*path).to_owned()).collect();
+        Self {
+            script,
+            removed,
+            is_restore: false,
+        }
+    }
+}
+
+pub(super) fn list_paths() -> Vec<String> {
+    let below = |dir| NAMES.map(|name| format!("{dir}/{name}"));
+    DIRECTORIES.into_iter().flat_map(below).collect()
+}
+
+/// Makes two projects with a secret. The first is a repository, whose branch `old` is from before its `.gitignore`.
+pub(super) fn begin_folder(number: usize) -> FileStep {
+    FileStep::keeping(format!(
+        "for dir in a b; do mkdir $dir; echo MARK-main{number}$dir >$dir/main; done
+        git init -q -b new a; {GIT} -C a commit -q --allow-empty -m first; git -C a branch old
+        for dir in a b; do echo {SECRET_NAME} >$dir/.gitignore; done
+        git -C a add .gitignore; {GIT} -C a commit -q -m rules; cellfs sync
+        for dir in a b; do echo MARK-secret{number}$dir >$dir/{SECRET_NAME}; done"
+    ))
+}
+
+fn draw_save(rng: &mut SeededRng, path: &str, marker: &str) -> String {
+    let python = |code: &str| format!("python3 -c 'import os; f = \"{path}\"; {code}'");
+    let write = format!("file = open(f, \"w\"); file.write(\"{marker}\\n\"); file.close()");
+    rng.one_of(&[
+        format!("echo {marker} >{path}"),
+        format!("sed -i s/.*/{marker}/ {path}"),
+        format!("echo {marker} >{path}.tmp; cellfs sync; mv {path}.tmp {path}"),
+        python(&format!(
+            "os.rename(f, f + \"~\"); {write}; os.remove(f + \"~\")"
+        )),
+    ])
+}
+
+/// Draws a step that the folder permits. `marker` is the content of a new version.
+pub(super) fn draw_file_step(
+    rng: &mut SeededRng,
+    folder: &FolderAudiences,
+    marker: &str,
+) -> FileStep {
+    loop {
+        if let Some(step) = try_draw(rng, folder, marker) {
+            return step;
+        }
+    }
+}
+
+fn try_draw(rng: &mut SeededRng, folder: &FolderAudiences, marker: &str) -> Option<FileStep> {
+    let dir = rng.one_of(&DIRECTORIES);
+    let path = format!("{dir}/{}", rng.one_of(&NAMES[1..]));
+    let other_dir = rng.one_of(&DIRECTORIES);
+    let other = format!("{other_dir}/{}", rng.one_of(&NAMES[1..]));
+    if !folder.has(dir) {
+        let script = format!("mkdir {dir}; echo {marker} >{dir}/main");
+        return rng.one_in(3).then(|| FileStep::keeping(script));
+    }
+
+    let exists = folder.has(&path);
+    let items = format!("{TRASH}/files");
+    let trash = |entry: &str| {
+        format!(
+            "mkdir -p {items}; mv {entry} {items}/{}",
+            marker.to_lowercase()
+        )
+    };
+    Some(match rng.below(16) {
+        0..=2 if !exists => FileStep::keeping(format!("echo {marker} >{path}")),
+        0..=2 => FileStep::keeping(draw_save(rng, &path, marker)),
+        3 => FileStep::keeping(draw_save(rng, &format!("{dir}/main"), marker)),
+        4 if exists => FileStep::removing(format!("rm {path}"), &[&path]),
+        5 if exists => FileStep::removing(format!("rm {path}; echo {marker} >{path}"), &[&path]),
+        6 if exists && folder.has(other_dir) && !folder.has(&other) => {
+            FileStep::removing(format!("mv {path} {other}"), &[&path])
+        }
+        7 if !folder.has(other_dir) => FileStep::removing(format!("mv {dir} {other_dir}"), &[dir]),
+        8 if exists => FileStep::removing(trash(&path), &[&path]),
+        9 if rng.one_in(3) => {
+            FileStep::removing(rng.one_of(&[trash(dir), format!("rm -r {dir}")]), &[dir])
+        }
+        10 if !exists => {
+            let is_file_item = |item: &String| {
+                item.rsplit_once('/')
+                    .is_some_and(|(above, _)| above == items)
+            };
+            let item = rng.pick(&Vec::from_iter(
+                folder.list_all().into_iter().filter(is_file_item),
+            ))?;
+            FileStep::keeping(format!("mv {item} {path}"))
+        }
+        // There may be nothing to restore.
+        11 if !exists => FileStep {
+            is_restore: true,
+            ..FileStep::keeping(format!("cellfs restore {path} || true"))
+        },
+        12 => FileStep::keeping(format!(
+            "echo {} >{dir}/.gitignore",
+            rng.one_of(&[SECRET_NAME, SECRET_NAME, "other"])
+        )),
+        13 if folder.has(&format!("{dir}/.gitignore")) => {
+            let rules = format!("{dir}/.gitignore");
+            FileStep::keeping(rng.one_of(&[trash(&rules), format!("rm {rules}")]))
+        }
+        14 | 15 => {
+            let branch = rng.one_of(&["old", "new"]);
+            FileStep::keeping(format!(
+                "if [ -d {dir}/.git ]; then git -C {dir} checkout -qf {branch}; fi"
+            ))
+        }
+        _ => return None,
+    })
+}

@@ -1,0 +1,138 @@
+//! Passes the tenure of a name from a file to the one that saves it, so that the name's links go on.
+//!
+//! [`crate::inodes::name_tenures`] has the rule. Threads: any number of FUSE workers, under the table's lock.
+
+use cellfs_base::format::MergeRules;
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_base::{clock, process_facts};
+use cellfs_model::record::change::PENDING_DOT;
+use cellfs_model::record::model::FileKind;
+use cellfs_model::record::tenure::Tenure;
+
+use super::FolderName;
+use super::save::{SaveCandidate, is_backup_name, is_plain, may_be_backup_name};
+use crate::Volume;
+use crate::inodes::inode::InodeNumber;
+use crate::inodes::inode_table::InodeTable;
+use crate::inodes::name_tenures::InterruptedTenure;
+use crate::journal::JournalPatch;
+
+/// Judges the name changes of one request.
+#[derive(Clone, Copy)]
+pub(super) struct TenureJudge<'a> {
+    pub(super) volume: &'a Volume,
+    /// The thread that has sent the request, or 0.
+    pub(super) thread: u32,
+}
+
+/// A file that comes to a name.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NameArrival {
+    pub(super) file: FileId,
+    pub(super) continued: Option<Tenure>,
+}
+
+impl NameArrival {
+    /// Returns the patch that follows those which place the file.
+    pub(super) fn patch(self) -> Option<JournalPatch> {
+        Some(JournalPatch::Meta(self.continued?.pass_to(self.file)))
+    }
+
+    /// Updates the table, once the journal has the patch.
+    pub(super) fn note(self, table: &mut InodeTable, at: FolderName<'_>) {
+        table
+            .tenures
+            .note_arrival(key_of(at), self.file, self.continued);
+    }
+}
+
+fn key_of(at: FolderName<'_>) -> (InodeNumber, EntryName) {
+    (at.dir, at.name.clone())
+}
+
+impl TenureJudge<'_> {
+    /// Returns the tenure of a regular file at its primary name, unless no link can have that tenure.
+    fn find_tenure(
+        self,
+        table: &InodeTable,
+        ino: InodeNumber,
+        at: FolderName<'_>,
+    ) -> Option<Tenure> {
+        let inode = table.inodes.get(&ino)?;
+        if inode.kind != FileKind::File || table.view.rules() < Some(MergeRules::V4) {
+            return None;
+        }
+        let shown = &inode.shown;
+        let named = shown
+            .link_records
+            .first()
+            .or_else(|| shown.versions.first())?;
+        if named.location == PENDING_DOT {
+            return table.tenures.find_continued(&key_of(at), named.id);
+        }
+        let record = table
+            .view
+            .state
+            .record(self.volume.source(&table.view), named.id);
+        let record = record.ok()??;
+        let location = record.visible_location()?;
+        let is_here = location.name == *at.name && shown.parents.contains(&location.parent);
+        record.tenure().filter(|_| is_here)
+    }
+
+    /// Remembers that a file leaves its name, by an unlink or by a rename to `to`. The inode must still have the name.
+    pub(super) fn note_departure(
+        self,
+        table: &mut InodeTable,
+        ino: InodeNumber,
+        at: FolderName<'_>,
+        to: Option<&EntryName>,
+    ) {
+        let may_be_save = to.is_none_or(|to| may_be_backup_name(at.name.as_bytes(), to.as_bytes()));
+        let tenure = may_be_save.then(|| self.find_tenure(table, ino, at));
+        let left = tenure.flatten().map(|tenure| InterruptedTenure {
+            tenure,
+            backup: to.cloned(),
+            thread: self.thread,
+            at_ms: clock::now_ms(),
+            last_ino: table.next_ino,
+        });
+        table.tenures.note_departure(key_of(at), left);
+    }
+
+    /// Returns the tenure that a new regular file continues.
+    pub(super) fn judge_creation(self, table: &InodeTable, at: FolderName<'_>) -> Option<Tenure> {
+        let left = table.tenures.find_interrupted(&key_of(at))?;
+        // A name such as `log1` is a backup only if a prepared file takes the place.
+        let is_backup = |to: &EntryName| is_backup_name(at.name.as_bytes(), to.as_bytes());
+        let is_prepared = false;
+        (left.backup.as_ref().is_none_or(is_backup) && self.resumes(left, is_prepared))
+            .then_some(left.tenure)
+    }
+
+    /// Returns the tenure that a renamed file continues. `replaced` is the inode that has the new name.
+    pub(super) fn judge_rename(
+        self,
+        table: &InodeTable,
+        moved: InodeNumber,
+        to: FolderName<'_>,
+        replaced: Option<InodeNumber>,
+    ) -> Option<Tenure> {
+        let inode = table.inodes.get(&moved).filter(|inode| is_plain(inode))?;
+        let candidate = SaveCandidate::of(inode);
+        if let Some(replaced) = replaced {
+            let is_save = candidate.saves_over(to.name);
+            return is_save.then(|| self.find_tenure(table, replaced, to))?;
+        }
+        let left = table.tenures.find_interrupted(&key_of(to))?;
+        let existed = moved <= left.last_ino;
+        let is_prepared = existed && candidate.saves_after(to.name, left.backup.as_ref(), existed);
+        self.resumes(left, is_prepared).then_some(left.tenure)
+    }
+
+    fn resumes(self, left: &InterruptedTenure, is_prepared: bool) -> bool {
+        let is_same = |remover| process_facts::are_one_process(remover, self.thread);
+        left.is_resumed(clock::now_ms(), is_prepared, is_same)
+    }
+}

@@ -1,0 +1,143 @@
+//! Decides whether a file that comes to a name continues the tenure of the file that was there, and so keeps its links.
+//!
+//! The rule is stricter than that for a file's history, because a wrong yes shows a file to strangers. Threads: any.
+
+use std::num::NonZeroUsize;
+
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_model::record::tenure::Tenure;
+use lru::LruCache;
+
+use super::inode::InodeNumber;
+
+/// The most names that are remembered.
+const NAMES_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("1024");
+/// How long the process that has removed a file may take to write the name again.
+const AT_ONCE_MS: u64 = 2000;
+/// How long a file that was prepared before the removal may take to come to the name.
+const PREPARED_MS: u64 = 10_000;
+
+/// A file that was removed, or renamed to something that may be a backup.
+#[derive(Clone, Debug)]
+pub(crate) struct InterruptedTenure {
+    pub(crate) tenure: Tenure,
+    pub(crate) backup: Option<EntryName>,
+    /// The thread that has made the call, or 0 if the node cannot see it.
+    pub(crate) thread: u32,
+    pub(crate) at_ms: u64,
+    /// The files that were created later have greater inode numbers than this.
+    pub(crate) last_ino: InodeNumber,
+}
+
+impl InterruptedTenure {
+    /// Returns whether a file that comes to the name now completes a save. `is_prepared` says that the file existed before
+    /// the removal, and is named like the next version. `is_same_process` is asked about the removing thread.
+    pub(crate) fn is_resumed(
+        &self,
+        now_ms: u64,
+        is_prepared: bool,
+        is_same_process: impl FnOnce(u32) -> bool,
+    ) -> bool {
+        let elapsed_ms = now_ms.abs_diff(self.at_ms);
+        is_prepared && elapsed_ms <= PREPARED_MS
+            || elapsed_ms <= AT_ONCE_MS && is_same_process(self.thread)
+    }
+}
+
+#[derive(Debug)]
+enum NameTenure {
+    Interrupted(InterruptedTenure),
+    /// The file continues the tenure, which the view may not show yet.
+    Continued(FileId, Tenure),
+}
+
+/// What the last change of each name has meant for its tenure.
+#[derive(Debug)]
+pub(crate) struct NameTenures(LruCache<(InodeNumber, EntryName), NameTenure>);
+
+impl Default for NameTenures {
+    fn default() -> Self {
+        Self(LruCache::new(NAMES_MAX))
+    }
+}
+
+impl NameTenures {
+    /// Notes that a file has left a name. Without a value, nothing can continue its tenure.
+    pub(crate) fn note_departure(
+        &mut self,
+        key: (InodeNumber, EntryName),
+        left: Option<InterruptedTenure>,
+    ) {
+        self.set(key, left.map(NameTenure::Interrupted));
+    }
+
+    /// Notes that a file has come to a name, and which tenure it continues.
+    pub(crate) fn note_arrival(
+        &mut self,
+        key: (InodeNumber, EntryName),
+        file: FileId,
+        continued: Option<Tenure>,
+    ) {
+        self.set(
+            key,
+            continued.map(|tenure| NameTenure::Continued(file, tenure)),
+        );
+    }
+
+    fn set(&mut self, key: (InodeNumber, EntryName), value: Option<NameTenure>) {
+        match value {
+            Some(value) => self.0.put(key, value),
+            None => self.0.pop(&key),
+        };
+    }
+
+    pub(crate) fn find_interrupted(
+        &self,
+        key: &(InodeNumber, EntryName),
+    ) -> Option<&InterruptedTenure> {
+        match self.0.peek(key)? {
+            NameTenure::Interrupted(left) => Some(left),
+            NameTenure::Continued(..) => None,
+        }
+    }
+
+    /// Returns the tenure that a file with an uncommitted location continues.
+    pub(crate) fn find_continued(
+        &self,
+        key: &(InodeNumber, EntryName),
+        file: FileId,
+    ) -> Option<Tenure> {
+        match self.0.peek(key)? {
+            NameTenure::Continued(id, tenure) if *id == file => Some(*tenure),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_prepared_file_or_the_same_process_at_once_resumes() {
+        let left = InterruptedTenure {
+            tenure: Tenure([0; 16]),
+            backup: None,
+            thread: 7,
+            at_ms: 50_000,
+            last_ino: 1,
+        };
+        for (now_ms, is_prepared, thread, expected) in [
+            (50_001, false, 7, true),
+            (50_001, false, 8, false),
+            (52_001, false, 7, false),
+            (60_000, true, 8, true),
+            (60_001, true, 7, false),
+            (1000, true, 7, false),
+        ] {
+            let is_resumed = left.is_resumed(now_ms, is_prepared, |remover| remover == thread);
+            assert_eq!(is_resumed, expected, "{now_ms} {is_prepared} {thread}");
+        }
+    }
+}
