@@ -81,3 +81,15 @@ fn one_writer_sees_a_plain_directory_through_a_mount() {
         }
     }
 }
+
+/// The seed sets the time of a file that is written by passthrough, and then renames it to a local name.
+#[needs::fuse]
+#[test]
+fn a_file_that_becomes_local_keeps_the_time_that_was_set() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    assert!(compare_run(
+        9_401_883,
+        [&node.at("run"), &lab.path("plain")]
+    ));
+}

@@ -148,9 +148,12 @@ impl WriteDetector {
         }
     }
 
-    /// Whether `times` show a write that has not been reported.
+    /// Whether `times` show a write that has not been reported. The change time is no evidence, because a new name of the
+    /// overlay file sets it too.
     pub(super) fn shows_write(&self, times: OverlayTimes) -> bool {
-        let differs = |noted| times.mtime != ARMED_MTIME && times != noted;
+        let differs = |noted: OverlayTimes| {
+            times.mtime != ARMED_MTIME && (times.mtime != noted.mtime || times.len != noted.len)
+        };
         self.state().noted.is_none_or(differs)
     }
 
