@@ -280,6 +280,11 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
          drain n1 n2; restart n1; policy n1 month+history; settle; order n3 a on; write n3 a/2 large; \
          write n1 a/1 small; delete n1 a/2; settle; write n1 b/2 large; settle; purge n1 b/2 whole",
     ),
+    // A disk has no room at all when its node is to forget a member.
+    (
+        9300796,
+        "join n2 share; join n3 share; forget-stolen n2 n1; count n2; fill-disk n2; write-until-refused n2; forget n2 n3",
+    ),
 ];
 
 #[test]

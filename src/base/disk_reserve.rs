@@ -317,6 +317,8 @@ impl DiskReserve {
         if fs::remove_file(&*lock(&self.path)).is_err() {
             return false;
         }
+        // The last measurement may be from before another program filled the disk, and would let writes take this room.
+        *lock(&self.estimate) = None;
         // Some file systems reuse blocks only after the removal is durable.
         let _the_room_comes_later_otherwise = durable::sync_dir(&self.state_dir);
         tracing::warn!("the disk is full, so the node uses the room that it has held back");
@@ -372,7 +374,9 @@ mod tests {
         let reserve = DiskReserve::new(dir.path(), dir.path().join("content"), None);
         reserve.take_if_roomy();
         assert_eq!(reserve.measure().unwrap().needed.state, 0);
+        assert!(reserve.claim(SmallWrite, 1));
         assert!(reserve.release());
+        assert!(lock(&reserve.estimate).is_none());
         assert_eq!(reserve.measure().unwrap().needed.state, HELD_BYTES);
     }
 

@@ -203,8 +203,12 @@ pub(super) fn write_until_refused(cell: &mut Cell, step: &Step) -> StepResult {
             .write_durably(&format!("{DIRECTORY}/log"), &bytes)
             .is_err()
     };
-    // The node first spends the room that it holds back.
-    require((1..=120).map(|round| round * 1_000).any(is_refused))
+    require((1..=120).map(|round| round * 1_000).any(is_refused))?;
+
+    // Another program also takes the room that the node has held back.
+    let _may_be_released = std::fs::remove_file(cell.lab.state(node).join("reserve"));
+    cell.simulation_mut().fill_disk(node, 0);
+    Ok(())
 }
 
 /// A client of one node that reads, writes and swaps a register.

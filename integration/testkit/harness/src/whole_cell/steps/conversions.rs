@@ -73,7 +73,17 @@ pub(super) fn convert(cell: &mut Cell, step: &Step) -> StepResult {
     let blob_count = if has_rule {
         0
     } else {
-        files.values().filter(is_blob).count() as u64
+        // A conversion leaves out the files that are in a conflict.
+        let all = cell.list_folder(node);
+        let is_contested = |file: &String| {
+            let prefix = format!("{file}.conflict-");
+            file.contains(".conflict-") || all.keys().any(|other| other.starts_with(&prefix))
+        };
+        let uncontested = files.iter().filter(|(file, _)| !is_contested(file));
+        uncontested
+            .map(|(_, content)| content)
+            .filter(is_blob)
+            .count() as u64
     };
 
     // The node first fetches the commits of the others, so it may convert more than it has shown.

@@ -210,10 +210,13 @@ fn destroy_and_forget(cell: &mut Cell, step: &Step, flags: &[&str]) -> StepResul
     require(host != node && knows_all)?;
     cell.kill(node);
     let lost = list_sole_copies(cell, host, node);
+    let has_reserve = cell.lab.state(host).join("reserve").exists();
     let reply = cell.run(host, &[&["forget", step.word(1)], flags].concat());
-    if reply
-        .text()
-        .contains("is a voter, and cannot be replaced now")
+    let lacks_room = !has_reserve && reply.text().contains("No space left on device");
+    if lacks_room
+        || reply
+            .text()
+            .contains("is a voter, and cannot be replaced now")
     {
         return reply.accept().map(drop);
     } else if !reply.is_ok() {
