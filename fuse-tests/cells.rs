@@ -78,6 +78,8 @@ fn one_folder_is_shared_and_commands_find_its_cell() {
     assert_contains(&ann.run("cellfs config --cell trip"), &["127.0.0.1:3839"]);
     bob.run("cd holiday; curl -fsT reply \"$(cellfs volume url --write | sed 's|cell.git$|v1/files/cell/up|')\"");
 
+    let said = ann.run("ln -s ~/trip private/trip; cellfs invite private/trip; rm private/trip");
+    assert_contains(&said, &["the cell trip", "a writer"]);
     ann.refuse("cellfs log trip/plan --cell default", "another node");
     ann.refuse("cellfs invite bin", "is in no mounted folder");
     ann.refuse("cellfs invite trip --token", "only by ticket");
@@ -93,7 +95,7 @@ fn one_folder_is_shared_and_commands_find_its_cell() {
     );
 
     // The place of a stopped cell must not lead to the private one.
-    ann.run("cellfs node stop --cell trip; cellfs node stop");
+    ann.run("cellfs umount --all");
     ann.refuse("cd trip; cellfs invite", "cellfs mount --cell trip");
     assert_eq!(
         ann.run("cellfs mount"),
@@ -103,6 +105,11 @@ fn one_folder_is_shared_and_commands_find_its_cell() {
     ann.run("echo later >trip/later; cellfs sync trip --timeout 90s");
     ann.run("cd trip; cellfs node forget bob --yes; echo last >last; cellfs sync");
     assert_eq!(bob.run("ls holiday | xargs"), "later plan reply up");
+    bob.run("cd holiday; soon 'cellfs node list | grep forgotten'");
+    assert!(
+        !bob.run("cellfs node leave --cell holiday --force")
+            .contains("has ended")
+    );
 }
 
 #[needs::fuse]

@@ -1,6 +1,8 @@
 //! A link ends with its target, and outlasts a save.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::process::Command;
 
 use harness::{RunningNode, SOON, TestCluster, run, wait_converged, wait_until};
@@ -162,7 +164,10 @@ fn a_push_or_an_upload_keeps_a_link_unless_it_deletes_the_file() {
         "pushed",
         "uploaded",
         "renamed-over",
+        "backed-up",
+        "deleted-by-backup",
         "push-deleted",
+        "briefly-deleted",
         "deleted",
     ];
     let links = names.map(|name| {
@@ -180,17 +185,26 @@ fn a_push_or_an_upload_keeps_a_link_unless_it_deletes_the_file() {
     let script = format!(
         "git clone -q {url} {clone:?}; cd {clone:?}; git config user.name Ann; git config user.email ann@example.invalid
          printf new >pushed; git rm -q push-deleted; git commit -qam one; git push -q
-         printf new >push-deleted; git add .; git commit -qm two; git push -q"
+         git rm -q briefly-deleted; git commit -qm gone
+         printf new >briefly-deleted; printf new >push-deleted; git add .; git commit -qm two; git push -q"
     );
     run_in(&node, "", &script);
     send("DELETE", "deleted", &[]);
     for name in ["uploaded", "deleted", "renamed-over.part"] {
         send("PUT", name, &["--data-binary", "new"]);
     }
-    send(
-        "MOVE",
-        "renamed-over.part",
-        &["-H", "Destination: /v1/files/cell/renamed-over"],
+    send("POST", "renamed-over.part?rename-to=renamed-over", &[]);
+
+    // Only the client that has made a backup can complete the save.
+    let other = create_token(&node, "other --rights write");
+    for name in ["backed-up", "deleted-by-backup"] {
+        send("POST", &format!("{name}?rename-to={name}.old"), &[]);
+    }
+    send("PUT", "backed-up", &["--data-binary", "new"]);
+    let put = ["-X", "PUT", "--data-binary", "new"];
+    assert_eq!(
+        request(&node, &other, "/v1/files/cell/deleted-by-backup", &put).0,
+        201
     );
 
     for (name, link) in names.iter().zip(links) {
@@ -228,4 +242,26 @@ fn info_names_the_links_that_show_a_path() {
     for path in ["out/.env", "gone"] {
         assert!(!info(path).contains("Shared"), "{path}");
     }
+}
+
+#[needs::fuse]
+#[test]
+fn an_upload_that_is_under_way_reaches_no_later_directory() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    fs::create_dir(node.at("in")).expect("created");
+    let link = share(&node, "in", &["--upload", "1M"]);
+    let (_, route) = link.split_at(link.find("/-/").expect("a route"));
+    let mut guest = TcpStream::connect(node.status().listen).expect("connected");
+    let head = "Host: localhost\r\nTransfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n";
+    write!(guest, "PUT {route}cv HTTP/1.1\r\n{head}").expect("sent");
+    let mut answers = BufReader::new(guest.try_clone().expect("cloned")).lines();
+    let mut read_status =
+        || answers.find_map(|line| line.ok().filter(|line| line.starts_with("HTTP")));
+    assert_eq!(read_status().as_deref(), Some("HTTP/1.1 100 Continue"));
+
+    run_in(&node, "", "mv in collected; mkdir in");
+    write!(guest, "2\r\ncv\r\n0\r\n\r\n").expect("sent");
+    assert!(read_status().is_some_and(|status| status.starts_with("HTTP/1.1 40")));
+    assert!(!node.at("in/cv").exists());
 }

@@ -118,7 +118,13 @@ fn clones_get_no_trash() {
     write(node.dir(), "app/.gitignore", ".env\n");
     write(node.dir(), "Trash/kept", "an ordinary directory");
     let work = clone(&lab, &node, "work");
-    for trash in [".Trash-0", ".Trash/0", "home/.local/share/Trash"] {
+    for trash in [
+        ".Trash-0",
+        ".Trash/0",
+        "home/.local/share/Trash",
+        "data/Trash",
+        ".trash",
+    ] {
         write(node.dir(), "app/.env", "SECRET");
         write(
             node.dir(),
@@ -155,17 +161,20 @@ fn clones_get_no_trash() {
 fn neither_a_save_nor_a_restore_reveals_a_file_whose_gitignore_is_missing() {
     let lab = TestCluster::new();
     let node = lab.first("a");
-    write(node.dir(), "app/.gitignore", ".env\n");
+    write(node.dir(), "app/.gitignore", ".env\nkeys/\n");
     write(node.dir(), "app/sub/main", "code");
     node.cli(&["sync"]);
     write(node.dir(), "app/sub/.env", "SECRET 1\n");
+    write(node.dir(), "app/sub/keys/first", "SECRET");
     let work = clone(&lab, &node, "work");
     // Each step is a commit of its own.
     for step in [
         "rm ../.gitignore",
         "mv .env .env~",
         "echo SECRET 2 >.env",
-        "rm .env~",
+        "cp .env .env.~1~",
+        "rm .env~ .env.~1~",
+        "mkdir keys/new; echo SECRET >keys/new/second",
         "echo SECRET 3 >sedAb3xYz",
         "mv sedAb3xYz .env",
         "rm .env",
@@ -188,5 +197,54 @@ fn neither_a_save_nor_a_restore_reveals_a_file_whose_gitignore_is_missing() {
     }
     assert_eq!(node.read("app/sub/.env"), "SECRET 3\n");
     pull(&node, &work);
+    assert!(!git(&work, &["log", "--all", "-p", "-m"]).contains("SECRET"));
+}
+
+#[needs::fuse]
+#[test]
+fn a_file_returns_from_the_trash_as_hidden_as_it_was() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    for dir in ["alone", "whole", "kept"] {
+        write(&node.at(dir), ".gitignore", ".env\n");
+        write(&node.at(dir), "main", dir);
+        node.cli(&["sync"]);
+        write(&node.at(dir), ".env", format!("SECRET {dir}"));
+    }
+    let work = clone(&lab, &node, "work");
+    let take_steps = |steps: &[&str]| {
+        for step in steps {
+            sh(
+                node.dir(),
+                &format!("files=.Trash-0/files; mkdir -p $files; {step}"),
+            );
+            pull(&node, &work);
+        }
+    };
+    take_steps(&["mv kept $files", "mv $files/kept ."]);
+    take_steps(&["mv kept $files"]);
+    sh(node.dir(), "mv .Trash-0/files/kept .");
+    node.cli(&["sync"]);
+    take_steps(&["cp kept/main kept/main.bak"]);
+    assert!(work.join("kept/main").exists() && work.join("kept/main.bak").exists());
+    assert_eq!(find_warning(&node), "");
+
+    take_steps(&[
+        "mv alone/.env $files",
+        "mv alone/.gitignore $files",
+        "mv $files/.env alone",
+    ]);
+    take_steps(&[
+        "rm whole/.gitignore",
+        "mv whole $files",
+        "mv $files/whole .",
+    ]);
+    let warning = find_warning(&node);
+    assert!(
+        warning.contains("alone/.env") && warning.contains("whole/.env"),
+        "{warning}"
+    );
+    take_steps(&["mv $files/.gitignore alone; echo .env >whole/.gitignore"]);
+    assert!(work.join("whole/main").exists() && work.join("alone/.gitignore").exists());
     assert!(!git(&work, &["log", "--all", "-p", "-m"]).contains("SECRET"));
 }

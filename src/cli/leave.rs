@@ -149,7 +149,9 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
             MembershipState::Member | MembershipState::Unknown(_)
         )
     });
-    let is_last = possible_members.count() == 1;
+    // A node that was forgotten lists only the others as members.
+    let own = state.call(&StatusCommand)?.node;
+    let is_last = possible_members.map(|member| &member.node).eq([&own]);
     if is_last && !force && io::stdin().is_terminal() {
         let question = format!("Warning: {LAST_MEMBER}.\nEnd the cell?");
         require_yes(&question, "this node is still a member")?;

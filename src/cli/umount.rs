@@ -14,8 +14,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::args::StateArgs;
+use super::cells;
 use super::mount_point::{canonical_mount_point, detach_dead_mount, is_cellfs_mount, is_dead};
-use super::output::print_note;
+use super::output::{print_line, print_note};
 use super::paths::quoted;
 
 /// Timeout for the node's shutdown.
@@ -32,7 +33,7 @@ pub(super) struct UmountArgs {
     /// Folder to unmount
     #[arg(value_name = "DIR", required_unless_present = "all")]
     dir: Option<PathBuf>,
-    /// Unmount every folder and stop the node
+    /// Unmount every folder and stop the node; outside a folder, those of all cells
     #[arg(long, conflicts_with = "dir")]
     all: bool,
     #[command(flatten)]
@@ -42,7 +43,10 @@ pub(super) struct UmountArgs {
 pub(super) fn run(args: &UmountArgs) -> CommandResult<()> {
     let state = args.state.dir();
     let Some(dir) = &args.dir else {
-        return stop(&args.state);
+        return match cells::list_unless_chosen(&args.state) {
+            Some(all) => cells::run_for_each(&all, stop_if_running),
+            None => stop(&args.state),
+        };
     };
     let dir = canonical_mount_point(dir);
     let refused = match ControlClient::try_connect(&state)? {
@@ -72,6 +76,13 @@ pub(super) fn run(args: &UmountArgs) -> CommandResult<()> {
         detach_dead_mount(&dir)?;
     }
     Ok(())
+}
+
+fn stop_if_running(state: &StateArgs) -> CommandResult<()> {
+    if StateLock::holder(&state.dir()).is_some() {
+        stop(state)?;
+    }
+    print_line("stopped")
 }
 
 pub(super) fn stop(state: &StateArgs) -> CommandResult<()> {

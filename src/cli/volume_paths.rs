@@ -49,6 +49,11 @@ pub(super) fn follow_directory_links(path: &Path) -> PathBuf {
     dirs.find_map(resolve).unwrap_or_else(|| words.clone())
 }
 
+/// Like [`follow_directory_links`], for an argument that means a whole folder, and so never the link itself.
+pub(super) fn follow_folder_link(path: &Path) -> PathBuf {
+    follow_directory_links(&path.join(""))
+}
+
 /// Maps a path in a mounted folder to the volume and the path from the volume's root. A relative
 /// path outside any mount is taken as relative to the root.
 fn in_volume(
@@ -92,12 +97,15 @@ fn refuse_other_node(path: &Path, mounts: &[MountStatus]) -> CommandResult<()> {
 /// Fails unless a path lies in a folder of the node. It is for a command whose path only chooses the cell.
 pub(super) fn require_folder(client: &mut ControlClient, path: &Path) -> CommandResult<()> {
     let mounts = client.call(&StatusCommand)?.mounts;
-    refuse_other_node(path, &mounts)?;
-    if in_volume(&lexical(path), &mounts).is_ok() {
+    let real = follow_folder_link(path);
+    refuse_other_node(&real, &mounts)?;
+    if in_volume(&real, &mounts).is_ok() {
         return Ok(());
     }
     let what = format!("{} is in no mounted folder", quoted(&lexical(path)));
-    Err(CommandError::failed(what).hint("cellfs status lists the mounted folders"))
+    Err(CommandError::failed(what).hint(
+        "cellfs status lists the mounted folders; to share a new one: cellfs mount DIR --cell NAME",
+    ))
 }
 
 /// Resolves a command-line path. With `--volume`, a relative path starts at the volume's root.

@@ -20,6 +20,7 @@ mod recompute;
 mod rules;
 mod suspects;
 mod text;
+mod trash_moves;
 mod tree;
 mod unpublished;
 mod upkeep;

@@ -42,6 +42,10 @@ pub(super) struct FolderAudiences {
     /// The one line of each file, which is a marker or the text of a `.gitignore`.
     files: BTreeMap<String, String>,
     hidden: BTreeSet<String>,
+    /// The path at which each version was hidden, unless it has moved on to another one outside the trash.
+    hidden_at: BTreeMap<String, String>,
+    /// The files that were put back from the trash, which the manual lets wait for a missing `.gitignore`.
+    put_back: BTreeSet<String>,
     published: Markers,
     all_versions: Markers,
     links: Vec<ModelLink>,
@@ -63,12 +67,8 @@ impl FolderAudiences {
                 Some(pattern) => pattern == SECRET_NAME,
                 // A missing `.gitignore` widens no audience.
                 None if self.hidden.contains(*path) && !is_removed(path) => true,
-                // Neither does a restore, unless the version was at that path in view of all.
-                None => {
-                    step.is_restore
-                        && !self.files.contains_key(*path)
-                        && !self.published.contains(&files[*path])
-                }
+                // Neither does bringing a version back to the place where it was hidden.
+                None => self.hidden_at.get(&files[*path]) == Some(*path),
             }
         };
         let hidden = files
@@ -79,9 +79,23 @@ impl FolderAudiences {
             self.all_versions.insert(text.clone());
             if !self.hidden.contains(path) {
                 self.published.insert(text.clone());
+                self.hidden_at.remove(text);
+            } else if !path.starts_with(TRASH) {
+                self.hidden_at.insert(text.clone(), path.clone());
             }
         }
+        self.put_back.extend(step.put_back.clone());
         self.files = files;
+    }
+
+    /// Returns whether the manual promises that a file shows wherever it may.
+    fn is_certain(&self, path: &str) -> bool {
+        let lacks_rules = |dir: &&str| {
+            self.has(&format!("{dir}/{SECRET_NAME}")) && !self.has(&format!("{dir}/.gitignore"))
+        };
+        let is_put_back = self.put_back.iter().any(|top| is_at_or_below(path, top));
+        let may_wait = is_put_back && DIRECTORIES.iter().any(lacks_rules);
+        !path.ends_with(SECRET_NAME) && !may_wait
     }
 
     pub(super) fn add_link(&mut self, url: String, target: String) {
@@ -124,7 +138,7 @@ impl FolderAudiences {
         let files = self
             .list_files()
             .into_iter()
-            .filter(|path| !path.ends_with(SECRET_NAME));
+            .filter(|path| self.is_certain(path));
         let directories = DIRECTORIES
             .into_iter()
             .filter(|dir| self.has(&format!("{dir}/main")));
@@ -145,14 +159,13 @@ impl FolderAudiences {
         })
     }
 
-    /// The manual lets a file that was once ignored stay hidden for longer, so only the others must show.
     pub(super) fn must_show(&self, link: &ModelLink) -> Markers {
         self.select(|path| {
-            !link.has_ended && is_at_or_below(path, &link.target) && !path.ends_with(SECRET_NAME)
+            !link.has_ended && is_at_or_below(path, &link.target) && self.is_certain(path)
         })
     }
 
     pub(super) fn must_publish(&self) -> Markers {
-        self.select(|path| !path.ends_with(SECRET_NAME))
+        self.select(|path| self.is_certain(path))
     }
 }

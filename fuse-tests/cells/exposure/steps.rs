@@ -16,7 +16,8 @@ pub(super) struct FileStep {
     pub(super) script: String,
     /// The entries that the script deletes or moves away, other than in a save.
     pub(super) removed: Vec<String>,
-    pub(super) is_restore: bool,
+    /// The entry that the script takes out of the trash.
+    pub(super) put_back: Option<String>,
 }
 
 impl FileStep {
@@ -29,7 +30,7 @@ impl FileStep {
         Self {
             script,
             removed,
-            is_restore: false,
+            put_back: None,
         }
     }
 }
@@ -89,12 +90,10 @@ fn try_draw(rng: &mut SeededRng, folder: &FolderAudiences, marker: &str) -> Opti
     let exists = folder.has(&path);
     let items = format!("{TRASH}/files");
     let trash = |entry: &str| {
-        format!(
-            "mkdir -p {items}; mv {entry} {items}/{}",
-            marker.to_lowercase()
-        )
+        let item = format!("{}@{}", entry.replace('/', "+"), marker.to_lowercase());
+        format!("mkdir -p {items}; mv {entry} {items}/{item}")
     };
-    Some(match rng.below(16) {
+    Some(match rng.below(18) {
         0..=2 if !exists => FileStep::keeping(format!("echo {marker} >{path}")),
         0..=2 => FileStep::keeping(draw_save(rng, &path, marker)),
         3 => FileStep::keeping(draw_save(rng, &format!("{dir}/main"), marker)),
@@ -108,21 +107,25 @@ fn try_draw(rng: &mut SeededRng, folder: &FolderAudiences, marker: &str) -> Opti
         9 if rng.one_in(3) => {
             FileStep::removing(rng.one_of(&[trash(dir), format!("rm -r {dir}")]), &[dir])
         }
-        10 if !exists => {
-            let is_file_item = |item: &String| {
-                item.rsplit_once('/')
-                    .is_some_and(|(above, _)| above == items)
-            };
-            let item = rng.pick(&Vec::from_iter(
-                folder.list_all().into_iter().filter(is_file_item),
-            ))?;
-            FileStep::keeping(format!("mv {item} {path}"))
+        10 | 16 | 17 => {
+            let file = rng.pick(&folder.list_all())?;
+            let item = file.strip_prefix(&format!("{items}/"))?.split('/').next()?;
+            let origin = item.split_once('@')?.0.replace('+', "/");
+            let above = origin.split_once('/').map(|(above, _)| above);
+            let is_moved = above.is_some() && !origin.ends_with(".gitignore") && rng.one_in(3);
+            if folder.has(if is_moved { &path } else { &origin })
+                || above.is_some_and(|above| !folder.has(above))
+            {
+                return None;
+            }
+            let place = if is_moved { path } else { origin };
+            FileStep {
+                put_back: Some(place.clone()),
+                ..FileStep::keeping(format!("mv {items}/{item} {place}"))
+            }
         }
         // There may be nothing to restore.
-        11 if !exists => FileStep {
-            is_restore: true,
-            ..FileStep::keeping(format!("cellfs restore {path} || true"))
-        },
+        11 if !exists => FileStep::keeping(format!("cellfs restore {path} || true")),
         12 => FileStep::keeping(format!(
             "echo {} >{dir}/.gitignore",
             rng.one_of(&[SECRET_NAME, SECRET_NAME, "other"])

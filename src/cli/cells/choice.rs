@@ -18,7 +18,7 @@ use crate::cli::args::StateArgs;
 use crate::cli::mount_point::canonical_mount_point;
 use crate::cli::output::print_note;
 use crate::cli::paths::quoted;
-use crate::cli::volume_paths::follow_directory_links;
+use crate::cli::volume_paths::{follow_directory_links, follow_folder_link};
 
 /// The arguments that are paths in a folder. Other paths, such as the target of an export, choose nothing.
 const PATH_ARGUMENTS: [&str; 4] = ["path", "below", "words", "content"];
@@ -126,6 +126,7 @@ impl<'a> ParsedCommand<'a> {
         };
         let path = match self.names[..] {
             ["umount"] => return read("dir").map(|dir| canonical_mount_point(&dir)),
+            ["invite" | "web"] => return read("path").map(|dir| follow_folder_link(&dir)),
             ["order"] => read("dir"),
             ["token", "create"] => self.matches.get_one::<OsString>("path").map(PathBuf::from),
             _ => PATH_ARGUMENTS.into_iter().find_map(read),

@@ -49,6 +49,7 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
         .blocking(|usage| Ok(usage.sample()))
         .await?;
     let folders = folders::describe(request, &status).await?;
+    let has_named_cells = cellfs_base::named_cells::find_cells_dir().is_dir();
     let body = html! {
         section #health.card.hero data-live { (headline(&summary, &health, &status)) }
         section #folders.card data-live {
@@ -57,6 +58,9 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
                 @if request.is_owner() { (super::cell::phone::button()) }
             }
             (folders)
+            @if request.is_owner() && has_named_cells {
+                p.muted { "This page covers one cell. " code { "cellfs status" } " names the others of this machine, and " code { "cellfs web FOLDER" } " opens their pages." }
+            }
         }
         div.columns {
             div.stacked {

@@ -52,7 +52,10 @@ pub fn has_target(
 }
 
 /// Lists the records that give an entry its name. Directories of one name, and files with equal content, are one entry.
-fn list_records(at: IntentContext<'_>, path: &VolumePath) -> RecordResult<BTreeSet<FileId>> {
+///
+/// # Errors
+/// Fails if the state cannot be read.
+pub fn list_records(at: IntentContext<'_>, path: &VolumePath) -> RecordResult<BTreeSet<FileId>> {
     if path.is_root() {
         return Ok(BTreeSet::from([FileId::ROOT]));
     }

@@ -416,8 +416,10 @@ impl ChangeApplier<'_> {
             && name.starts_with(TENURE_XATTR)
         {
             // A change that copies all attributes of another record passes no tenure on.
-            if name == TENURE_XATTR {
-                record.mark_tenure(self.stamp, value.clone());
+            match value {
+                _ if name != TENURE_XATTR => {}
+                Some(_) => record.mark_tenure(self.stamp, value.clone()),
+                None => record.mark_interruption(self.stamp),
             }
             return self.draft.set(id, Some(record));
         }

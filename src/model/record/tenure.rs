@@ -14,7 +14,8 @@ use cellfs_base::stamp::Stamp;
 use crate::record::change::{MetadataUpdate, RecordChange};
 use crate::record::model::{FileLocation, LwwRegister, Record, XattrName};
 
-/// The attribute in a change. In a record, the branch follows. Linux has no such namespace.
+/// The attribute in a change. In a record, the branch follows, except in the mark of an interruption.
+/// Linux has no such namespace.
 pub(crate) const TENURE_XATTR: &[u8] = b"cellfs.tenure.";
 
 /// Identifies one stay of a file or directory at a name.
@@ -36,9 +37,8 @@ impl Tenure {
 
     /// Returns the tenure that a location begins. A file that only a concurrent change has kept alive begins another.
     fn beginning_at(id: FileId, location: &FileLocation, is_derived: bool) -> Self {
-        let Stamp { branch, seq, .. } = location.stamp;
-        let dot = u128::from(branch.0) << 64 | u128::from(seq);
-        Self::combine([id.as_u128(), dot, is_derived.into()].map(u128::to_be_bytes))
+        let file = id.as_u128().to_be_bytes();
+        Self::combine([file, dot_bytes(location.stamp), [is_derived.into(); 16]])
     }
 
     /// Returns the change that lets a file's new location continue this tenure. It follows the change that places the file.
@@ -52,6 +52,20 @@ impl Tenure {
     }
 }
 
+/// Returns the change that ends the tenure of a record, although its location stays.
+#[must_use]
+pub fn interrupt_tenure(id: FileId) -> RecordChange {
+    let field = MetadataUpdate::SetXattr {
+        name: TENURE_XATTR.to_vec(),
+        value: None,
+    };
+    RecordChange::Field { id, field }
+}
+
+fn dot_bytes(stamp: Stamp) -> [u8; 16] {
+    (u128::from(stamp.branch.0) << 64 | u128::from(stamp.seq)).to_be_bytes()
+}
+
 fn mark_name(branch: BranchId) -> XattrName {
     [TENURE_XATTR, &branch.0.to_be_bytes()].concat()
 }
@@ -60,6 +74,25 @@ impl Record {
     /// Returns the tenure of the record's name. Concurrent locations share a tenure only if all of them continue it.
     #[must_use]
     pub fn tenure(&self) -> Option<Tenure> {
+        let tenure = self.tenure_of_locations()?;
+        // A later location continues the combined tenure by its mark, or begins a new one.
+        let latest = self.visible_location()?.stamp;
+        let interruption = self.fields.xattrs.get(TENURE_XATTR);
+        Some(
+            match interruption.filter(|interruption| interruption.stamp > latest) {
+                Some(interruption) => Tenure::combine([tenure.0, dot_bytes(interruption.stamp)]),
+                None => tenure,
+            },
+        )
+    }
+
+    /// Ends the tenure in the commit `stamp`.
+    pub(crate) fn mark_interruption(&mut self, stamp: Stamp) {
+        let mark = LwwRegister { stamp, value: None };
+        self.fields.xattrs.insert(TENURE_XATTR.to_vec(), mark);
+    }
+
+    fn tenure_of_locations(&self) -> Option<Tenure> {
         if let Some(location) = &self.derived.location {
             let is_derived = true;
             return Some(Tenure::beginning_at(self.id, location, is_derived));

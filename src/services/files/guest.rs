@@ -175,6 +175,7 @@ impl GuestUploads {
         let grant = grant.clone();
         let find = move |store: &FilesStore| {
             let reader = open_for_upload(store, &volume, &grant, &grant.path)?;
+            refuse_ignored(&reader, &wanted)?;
             let names = wanted.names();
             let mut path = grant.path.clone();
             for (index, name) in names.iter().enumerate().skip(grant.path.names().len()) {

@@ -32,6 +32,7 @@ use cellfs_volume::ordered::CommitMode;
 use super::error::{FilesError, FilesResult};
 use super::hot_files::HotFileKey;
 use super::operation::{PathContents, StoredContent, WriteReceipt, WrittenEntry};
+use super::sight::ClientSight;
 use super::store::{FilesStore, LocalWrite};
 use super::upload::ReceivedBody;
 use super::upload::UploadRoom;
@@ -143,6 +144,11 @@ impl FilesStore {
             Err(_) if creates_volume => self.volumes.open(name)?,
             found => found?,
         };
+        // The directory of a link may have gone while the content arrived.
+        if grant.terms.link {
+            let reader = ClientSight::of(grant).open(self, &volume, &grant.path, None)?;
+            reader.require(&grant.path)?;
+        }
         if removes_source {
             volume.make_room();
         } else if batch.iter().any(|(change, _)| change.edit.has_content()) {

@@ -4,7 +4,7 @@
 //! If one folder commit descends from another, the descendant's exported form descends from the ancestor's exported
 //! form or is the same commit. The exception is a replacement commit between the two folder commits.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeSet, HashSet};
 
 use cellfs_base::format::MergeRules;
@@ -24,6 +24,7 @@ use cellfs_storage::git::repo::BareRepo;
 
 use super::index::{ExportIndex, ExportStatus, ExportedCommit};
 use super::orphans::OrphanSearches;
+use super::trash_moves::diff_trashes;
 use super::tree::{ExportFindings, ParentTree, TreeExport};
 use super::{KEEPS_TRAILER, REFRESH_MESSAGE, REPLACEMENT_MESSAGE, read_pointer};
 use crate::history::ancestry::RecordFinder;
@@ -245,7 +246,19 @@ impl CommitExporter {
 
         let is_pushed = |id: &Oid| self.exported(*id).status == ExportStatus::Pushed;
         let clone_base = Cell::new(input.commit.parents.iter().copied().find(is_pushed));
+        let untrashed = OnceCell::new();
+        let leaves_trash = |blob: &Oid| {
+            if untrashed.get().is_none() {
+                let mut blobs = HashSet::new();
+                for tree in parents.iter().filter_map(|parent| parent.content) {
+                    blobs.extend(diff_trashes(objects, tree, input.commit.tree)?);
+                }
+                untrashed.get_or_init(|| blobs);
+            }
+            Ok(untrashed.get().is_some_and(|blobs| blobs.contains(blob)))
+        };
         let export = TreeExport {
+            leaves_trash: &leaves_trash,
             was_cloned: &|path| was_cloned(objects, &clone_base, path),
             objects,
             applies_push: input.state.is_some()

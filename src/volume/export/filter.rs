@@ -51,6 +51,10 @@ impl FilteredDirectory {
     }
 
     fn hides(&self, name: &[u8], is_directory: bool) -> bool {
+        // The last commit may be from before the cell's switch, and clones then still have its trashes.
+        if self.rules.hides_as_trash(name, is_directory) {
+            return true;
+        }
         let has = |entries: &TreeListing, name: &[u8]| {
             let entry = entries.get(name);
             entry.is_some_and(|entry| entry.is_tree() == is_directory)

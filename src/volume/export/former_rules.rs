@@ -11,6 +11,7 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, TreeListing};
 use super::rules::DirectoryRules;
+use super::tree::list_save_partners;
 use crate::rules::ignore::text::decode_rules;
 
 /// The names that lead from the root of a tree to a directory.
@@ -63,11 +64,23 @@ impl DirectoryWithRules {
         }
     }
 
+    /// Returns the object of an entry.
+    pub(super) fn find(&self, name: &[u8]) -> Option<Oid> {
+        self.entries.get(name).map(|entry| entry.id)
+    }
+
     /// Whether a pattern names a file, and the directory has that file or the original of that conflict copy.
     pub(super) fn has_named_file(&self, name: &[u8]) -> bool {
         let is_present = self.entries.contains_key(name)
             || listing::original_name(name).is_some_and(|name| self.entries.contains_key(&name));
         is_present && (self.rules.ignores_file(name) || self.rules.withholds_file(name))
+    }
+
+    /// Whether a file of this name is hidden here, or would be if it came as a new file or in a save.
+    pub(super) fn would_hide(&self, name: &[u8]) -> bool {
+        self.rules.ignores_file(name)
+            || self.has_named_file(name)
+            || list_save_partners(name).any(|partner| self.has_named_file(&partner))
     }
 
     /// Whether the directory has a file about which no rule says anything.

@@ -20,6 +20,7 @@ use super::former_rules::{
 };
 use super::index::{ExportIndex, ExportStatus};
 use super::listing::IGNORE_FILE;
+use super::trash_moves::{HOME_TRASH, diff_trashes};
 use super::{HistoryExport, INDEX_FILE};
 use crate::VolumeResult;
 use crate::history::view::View;
@@ -66,6 +67,8 @@ impl OrphanSearches {
 struct FormerRuleSearch<'a> {
     objects: &'a dyn ObjectStore,
     pending: FilesByDirectory,
+    /// The pending files that have come out of a trash, and whose way there is not found yet.
+    put_back: FilesByDirectory,
     found: Vec<UnnamedFiles>,
 }
 
@@ -99,7 +102,7 @@ impl FormerRuleSearch<'_> {
             let names = Vec::from_iter(
                 pending
                     .iter()
-                    .filter(|name| before.has_named_file(name))
+                    .filter(|name| before.would_hide(name))
                     .cloned(),
             );
             if !names.is_empty() {
@@ -114,6 +117,79 @@ impl FormerRuleSearch<'_> {
         }
         self.pending.retain(|_, names| !names.is_empty());
         Ok(())
+    }
+
+    /// Notes the files that come out of a trash between two trees.
+    fn note_put_back(&mut self, old: Oid, new: Oid) -> RecordResult<()> {
+        let blobs = diff_trashes(self.objects, old, new)?;
+        for (directory, pending) in self.pending.iter().filter(|_| !blobs.is_empty()) {
+            let before = DirectoryWithRules::read(self.objects, old, directory)?;
+            let after = DirectoryWithRules::read(self.objects, new, directory)?;
+            let is_put_back = |name: &&Vec<u8>| {
+                before.find(name).is_none()
+                    && after.find(name).is_some_and(|blob| blobs.contains(&blob))
+            };
+            let names = self.put_back.entry(directory.clone()).or_default();
+            names.extend(pending.iter().filter(is_put_back).cloned());
+        }
+        self.put_back.retain(|_, names| !names.is_empty());
+        Ok(())
+    }
+
+    /// Judges the files that were put back, if they went to a trash between two trees. `exported` is the form of `old`
+    /// that clones have.
+    fn judge_put_back(&mut self, [old, exported]: [Oid; 2], new: Oid) -> RecordResult<()> {
+        if diff_trashes(self.objects, new, old)?.is_empty() {
+            return Ok(());
+        }
+        let arrived = diff_rule_files(self.objects, new, old)?;
+        for (directory, put_back) in &mut self.put_back {
+            let Some(pending) = self.pending.get_mut(directory) else {
+                continue;
+            };
+            let [before, shown, after] = [old, exported, new]
+                .map(|tree| DirectoryWithRules::read(self.objects, tree, directory));
+            let [before, shown, after] = [before?, shown?, after?];
+            let has_left =
+                |name: &Vec<u8>| before.find(name).is_some() && after.find(name).is_none();
+            let mut public = Vec::new();
+            let mut named = Vec::new();
+            for name in put_back.extract_if(.., has_left) {
+                // A file that had lost its pattern before stays pending.
+                if shown.find(&name).is_some() {
+                    public.extend(pending.take(&name));
+                } else if before.has_named_file(&name) {
+                    named.extend(pending.take(&name));
+                }
+            }
+            let former = before.list_ignore_files(self.objects, &after, &arrived)?;
+            for (names, former) in [(public, Vec::new()), (named, former)] {
+                let directory = directory.clone();
+                self.found
+                    .extend((!names.is_empty()).then_some(UnnamedFiles {
+                        directory,
+                        names,
+                        former,
+                    }));
+            }
+        }
+        self.pending.retain(|_, names| !names.is_empty());
+        Ok(())
+    }
+
+    /// Releases the files that no rule has ever named, such as one that was moved out of a trash to a new path. The whole
+    /// history must have been read.
+    fn release_unnamed(&mut self) {
+        // A trash that is being emptied may have lost the files by which it was recognized.
+        let is_outside_trash =
+            |directory: &DirectoryNames, _: &mut _| directory.iter().all(|name| name != HOME_TRASH);
+        for (directory, names) in self.pending.extract_if(.., is_outside_trash) {
+            self.found.push(UnnamedFiles {
+                directory,
+                names: Vec::from_iter(names),
+                former: Vec::new(),
+            });
+        }
     }
 
     /// Ends the search at the oldest tree that the history has.
@@ -147,11 +223,13 @@ fn trace_unnamed_files(
     let mut search = FormerRuleSearch {
         objects,
         pending: list_unnamed_files(objects, oldest, tree_of(exported)?)?,
+        put_back: FilesByDirectory::new(),
         found: Vec::new(),
     };
 
     let mut queue = VecDeque::from([(content, oldest)]);
     let mut visited = HashSet::new();
+    let mut is_whole = true;
     while !search.pending.is_empty()
         && let Some((id, tree)) = queue.pop_front()
     {
@@ -161,22 +239,37 @@ fn trace_unnamed_files(
         }
         // A cut ends the history. The files that are still pending then count as orphans.
         let Ok(input) = exporter.read(from, id) else {
+            is_whole = false;
             continue;
         };
         for parent in input.predecessors {
-            let known = exporter.index.get(&parent);
-            if known.is_none_or(|known| known.status == ExportStatus::Pushed) {
+            let Some(known) = exporter.index.get(&parent) else {
+                is_whole = false;
+                continue;
+            };
+            if known.status == ExportStatus::Pushed {
                 continue;
             }
-            if let Ok(old) = tree_of(parent)
-                && search.compare(old, tree).is_ok()
-                && visited.insert(parent)
-            {
-                queue.push_back((parent, old));
+            let mut compare = || -> RecordResult<Oid> {
+                let old = tree_of(parent)?;
+                search.note_put_back(old, tree)?;
+                if !search.put_back.is_empty() {
+                    search.judge_put_back([old, tree_of(known.id)?], tree)?;
+                }
+                search.compare(old, tree)?;
+                Ok(old)
+            };
+            match compare() {
+                Ok(old) if visited.insert(parent) => queue.push_back((parent, old)),
+                Ok(_) => {}
+                Err(_) => is_whole = false,
             }
         }
     }
 
+    if is_whole {
+        search.release_unnamed();
+    }
     let files = search.finish(oldest)?;
     exporter.orphan_searches.insert(content, files.clone());
     exporter.release_memory();

@@ -12,7 +12,6 @@ use std::rc::Rc;
 
 use bstr::ByteSlice;
 use cellfs_base::text_file::UTF8_BOM;
-use cellfs_model::merge::trash::is_trash;
 use cellfs_model::record::RecordResult;
 use cellfs_storage::git::objects::ObjectStore;
 use gix_attributes::search::{MetadataCollection, Outcome};
@@ -25,6 +24,7 @@ use super::listing::{
     self, ATTRIBUTES_FILE, IGNORE_FILE, TreeListing, is_displaced, original_name,
 };
 use super::text::{TextConversion, TextMode};
+use super::trash_moves::{has_trash_layout, is_trash_name};
 use crate::rules::ignore::text::{decode_rules, last_match};
 
 /// Paths with this attribute are exported even if `.gitignore` names them.
@@ -133,6 +133,8 @@ impl DirectoryRules {
         objects: &dyn ObjectStore,
         entries: &TreeListing,
     ) -> RecordResult<()> {
+        self.inside_trash |=
+            !self.shows_trashes && has_trash_layout(objects, self.own_name(), entries)?;
         let ignore_files = read_ignore_files(objects, entries)?;
         let ignore = IgnoreText::join(ignore_files.iter().map(Vec::as_slice));
         let attributes = listing::read_file(objects, entries.get(ATTRIBUTES_FILE))?;
@@ -173,15 +175,25 @@ impl DirectoryRules {
         }
     }
 
-    fn hides_as_trash(&self, name: &[u8], is_directory: bool) -> bool {
-        let parent = self.prefix.rsplit_str("/").nth(1).unwrap_or_default();
-        self.inside_trash || !self.shows_trashes && is_directory && is_trash(name, parent)
+    fn own_name(&self) -> &[u8] {
+        self.prefix.rsplit_str("/").nth(1).unwrap_or_default()
+    }
+
+    /// Whether the directory itself is ignored, with all that it has.
+    pub(super) fn is_ignored_directory(&self) -> bool {
+        self.inside_ignored
+    }
+
+    pub(super) fn hides_as_trash(&self, name: &[u8], is_directory: bool) -> bool {
+        self.inside_trash
+            || !self.shows_trashes && is_directory && is_trash_name(name, self.own_name())
     }
 
     /// Compares the rules of the same directory in two trees.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.chain.fingerprint == other.chain.fingerprint
             && self.shows_trashes == other.shows_trashes
+            && self.inside_trash == other.inside_trash
     }
 
     /// Returns an entry's path from the root.

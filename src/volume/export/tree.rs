@@ -44,6 +44,8 @@ pub(super) struct TreeExport<'a> {
     pub(super) guards_misread_rules: bool,
     /// Whether version 3 of the export applies: a trash counts as ignored, and a hidden file without a pattern stays hidden through a save.
     pub(super) has_third_rules: bool,
+    /// Whether the commit takes a blob out of a trash.
+    pub(super) leaves_trash: &'a dyn Fn(&Oid) -> RecordResult<bool>,
     pub(super) is_pointer: &'a dyn Fn(&Oid) -> RecordResult<bool>,
     /// Whether the record at a path is a large file; `None` if the commit has no records.
     pub(super) is_large: &'a dyn Fn(&[u8]) -> RecordResult<Option<bool>>,
@@ -87,6 +89,16 @@ impl ParentDirectory {
         is_file && !self.exports_file(name) && !self.rules.ignores_file(name)
     }
 
+    /// Whether clones lack the whole directory, which was ignored or has lost its pattern.
+    fn is_hidden_whole(&self) -> bool {
+        let is_unnamed = |(name, entry): (&Vec<u8>, &ListedObject)| {
+            !entry.is_tree() && !self.rules.ignores_file(name)
+        };
+        !self.content.is_empty()
+            && self.exported.is_empty()
+            && (self.rules.is_ignored_directory() || self.content.iter().any(is_unnamed))
+    }
+
     fn has(&self, name: &[u8], entry: ListedObject) -> bool {
         self.content.get(name).is_some_and(|own| own.id == entry.id)
     }
@@ -107,6 +119,8 @@ struct ExportFrame {
     parents: Vec<ParentDirectory>,
     /// Clones lack a `.gitattributes` here or above.
     hides_attributes: bool,
+    /// Clones have lacked this directory or one above it as a whole, so they get no new file there before a refresh.
+    was_hidden_whole: bool,
     output: TreeListing,
     lines: GeneratedLines,
 }
@@ -169,6 +183,8 @@ impl TreeExport<'_> {
         let mut frame = ExportFrame {
             name: Vec::new(),
             hides_attributes: false,
+            was_hidden_whole: parents.iter().any(ParentDirectory::is_hidden_whole)
+                && parents.iter().all(|parent| parent.exported.is_empty()),
             remaining: entries,
             rules,
             parents,
@@ -225,6 +241,7 @@ impl TreeExport<'_> {
         });
         let mut child = self.open(tree, frame.rules.enter(&name), parents)?;
         child.name = name;
+        child.was_hidden_whole |= frame.was_hidden_whole;
         child.hides_attributes |= frame.hides_attributes;
         Ok(child)
     }
@@ -286,10 +303,15 @@ impl TreeExport<'_> {
             let was_named = parent.rules.ignores_file(name) || parent.rules.withholds_file(name);
             findings.needs_refresh |= was_named;
         }
-        // Without its pattern, a save would reveal the file: first as a backup, and then as a new file.
-        if self.has_third_rules && !stays_hidden {
-            stays_hidden =
-                list_save_partners(name).any(|other| parents().any(|p| p.hides_unnamed(&other)));
+        // Only the history says whether such a new file is secret. The node reads that before a refresh.
+        let has_hidden_partner =
+            || list_save_partners(name).any(|other| parents().any(|p| p.hides_unnamed(&other)));
+        if self.has_third_rules
+            && !stays_hidden
+            && (frame.was_hidden_whole || has_hidden_partner() || (self.leaves_trash)(&entry.id)?)
+        {
+            findings.needs_refresh = true;
+            return Ok(true);
         }
         // A hidden file that loses its name in a conflict stays hidden as the copy.
         let was_hidden =
@@ -394,21 +416,21 @@ impl TreeExport<'_> {
     }
 }
 
-/// Lists the names under which a save may keep the other version of a file. Exported ids depend on the list.
-fn list_save_partners(name: &[u8]) -> impl Iterator<Item = Vec<u8>> {
-    const MARKS: [&str; 6] = ["~", ".bak", ".old", ".orig", ".tmp", "_original"];
-    let marked = MARKS
+/// Lists the names of the files of which a file may be a backup, a swap file or the next version. Exported ids depend on
+/// the result.
+pub(super) fn list_save_partners(name: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    const BACKUP_MARKS: [&str; 7] = ["~", ".~1~", ".bak", ".old", ".orig", ".tmp", "_original"];
+    let backups = BACKUP_MARKS
         .iter()
         .map(move |mark| [name, mark.as_bytes()].concat());
-    let plain = MARKS
-        .iter()
-        .filter_map(|mark| name.strip_suffix(mark.as_bytes()));
-    // vim puts a dot before the name of a swap file, unless the name has one.
-    let swapped = name.strip_suffix(b".swp");
-    let swapped = swapped
-        .into_iter()
-        .chain(swapped.and_then(|stem| stem.strip_prefix(b".")));
-    marked.chain(plain.chain(swapped).map(<[u8]>::to_vec))
+
+    // Programs append a mark to the original's name, and may put a dot or a number sign before it.
+    let starts = 0..=usize::from(matches!(name.first(), Some(b'.' | b'#')));
+    let originals = starts.flat_map(move |start| {
+        let ends = (start + 1..name.len()).filter(move |end| b".~#_".contains(&name[*end]));
+        ends.map(move |end| name[start..end].to_vec())
+    });
+    backups.chain(originals)
 }
 
 /// A directory in a submodule's place turns the link into a conflict copy. Clients get the link

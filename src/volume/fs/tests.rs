@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_base::format::{CellRules, MergeRules};
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_model::record::model::FileKind;
 use cellfs_network::replicator::exchange;
@@ -49,6 +50,7 @@ mod racing;
 mod random_ops;
 mod saves;
 mod snapshots;
+mod tenures;
 mod trash;
 mod whole_versions;
 
@@ -83,6 +85,18 @@ fn volume(dir: &Path, node: u8) -> Arc<Volume> {
         VolumeStart::Recover,
     )
     .unwrap()
+}
+
+/// Like [`volume`], in a cell that has switched to the latest merge rules.
+fn switched_volume(dir: &Path, node: u8) -> Arc<Volume> {
+    let volume = volume(dir, node);
+    follow_switch(&volume);
+    volume
+}
+
+fn follow_switch(volume: &Volume) {
+    let rules = CellRules::new(MergeRules::LATEST);
+    volume.store().follow_switch(Arc::new(rules));
 }
 
 thread_local! {
@@ -280,10 +294,7 @@ fn a_wide_tree_is_journaled_as_a_delta_only_after_the_switch_of_the_rules() {
     a.flush_all().unwrap();
     for has_switched in [false, true] {
         if has_switched {
-            a.store()
-                .follow_switch(Arc::new(cellfs_base::format::CellRules::new(
-                    cellfs_base::format::MergeRules::LATEST,
-                )));
+            follow_switch(&a);
         }
         put(&folder, &name(0), &has_switched.to_string());
         a.flush_all().unwrap();

@@ -7,6 +7,7 @@ mod base;
 mod clients;
 mod default_branch;
 pub(crate) mod directories;
+mod ended_links;
 mod import;
 mod lineage;
 mod positions;

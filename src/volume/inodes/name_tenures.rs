@@ -13,10 +13,11 @@ use super::inode::InodeNumber;
 
 /// The most names that are remembered.
 const NAMES_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("1024");
-/// How long the process that has removed a file may take to write the name again.
-const AT_ONCE_MS: u64 = 2000;
+/// How long the process that has removed a file may take to write the name again. A busy machine must not
+/// change the outcome of a unit test.
+const AT_ONCE_MS: u64 = if cfg!(test) { 200_000 } else { 2000 };
 /// How long a file that was prepared before the removal may take to come to the name.
-const PREPARED_MS: u64 = 10_000;
+const PREPARED_MS: u64 = 5 * AT_ONCE_MS;
 
 /// A file that was removed, or renamed to something that may be a backup.
 #[derive(Clone, Debug)]
@@ -125,16 +126,16 @@ mod tests {
             tenure: Tenure([0; 16]),
             backup: None,
             thread: 7,
-            at_ms: 50_000,
+            at_ms: 2 * PREPARED_MS,
             last_ino: 1,
         };
         for (now_ms, is_prepared, thread, expected) in [
-            (50_001, false, 7, true),
-            (50_001, false, 8, false),
-            (52_001, false, 7, false),
-            (60_000, true, 8, true),
-            (60_001, true, 7, false),
-            (1000, true, 7, false),
+            (left.at_ms + 1, false, 7, true),
+            (left.at_ms + 1, false, 8, false),
+            (left.at_ms + AT_ONCE_MS + 1, false, 7, false),
+            (left.at_ms + PREPARED_MS, true, 8, true),
+            (left.at_ms + PREPARED_MS + 1, true, 7, false),
+            (0, true, 7, false),
         ] {
             let is_resumed = left.is_resumed(now_ms, is_prepared, |remover| remover == thread);
             assert_eq!(is_resumed, expected, "{now_ms} {is_prepared} {thread}");

@@ -105,6 +105,8 @@ pub(crate) struct VacatedName {
 pub(crate) struct VacatedPath {
     pub(crate) file: FormerFile,
     pub(crate) tenure: Option<Tenure>,
+    /// The name of the token. Only the same one continues the tenure.
+    pub(crate) author: String,
     /// The directory and the name of the backup, or `None` if the file was deleted.
     pub(crate) moved: Option<(Vec<FileId>, EntryName)>,
     /// The heads at that moment, which have seen the files that existed then.

@@ -13,6 +13,9 @@ use crate::web::qr_code;
 use crate::web::request::VolumePlace;
 use crate::web::widgets::{badge, copyable, name, sentence, unreached};
 
+/// Follows the size in the choice of a link that shows nothing.
+const UPLOAD_ONLY: &str = " only";
+
 /// Returns the links that concern a place. Only the owner learns of them.
 pub(super) async fn find_links(place: &VolumePlace<'_>, at: Option<&str>) -> PageResult<PathLinks> {
     if !place.request.is_owner() || at.is_some() {
@@ -41,11 +44,16 @@ pub(super) fn describe_links(shared: &PathLinks) -> Markup {
 
 /// Marks an entry of a directory that is the target of a link.
 pub(super) fn mark_if_shared(shared: &PathLinks, entry: &VolumePlace<'_>) -> Markup {
-    let is_shared = shared
-        .links_below
-        .iter()
-        .any(|link| link.path == entry.path);
-    html! { @if is_shared { " " (badge("blue", "Shared")) } }
+    let links = || {
+        shared
+            .links_below
+            .iter()
+            .filter(|link| link.path == entry.path)
+    };
+    html! {
+        @if links().any(|link| !link.upload_only) { " " (badge("blue", "Shared")) }
+        @else if links().next().is_some() { " " (badge("blue", "Takes uploads")) }
+    }
 }
 
 pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
@@ -54,7 +62,8 @@ pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let fields = html! {
         @if let Some(advice) = &reach.advice { p.notice.yellow { (sentence(advice)) } }
         p {
-            "Whoever has the link can read " strong { (name(place.name())) }
+            @if is_folder { "Unless you choose otherwise, whoever" } @else { "Whoever" }
+            " has the link can read " strong { (name(place.name())) }
             @if is_folder { " and everything in it, except the files that " code { ".gitignore" } " names" }
             ". The link follows later changes, and shows no earlier versions. It ends when you delete or move what it shows."
         }
@@ -67,9 +76,9 @@ pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
                 label { "The guest may add files" select name="upload" {
                     option value="" { "No" } option value="100M" { "Up to 100 MiB" }
                     option value="1G" { "Up to 1 GiB" } option value="10G" { "Up to 10 GiB" }
-                } }
-                label { "The guest sees the files" select name="upload-only" {
-                    option value="" { "Yes" } option value="1" { "No, only adds files" }
+                    option value="100M only" { "Up to 100 MiB, and sees no files" }
+                    option value="1G only" { "Up to 1 GiB, and sees no files" }
+                    option value="10G only" { "Up to 10 GiB, and sees no files" }
                 } }
             }
             label { "Password, if the link is to need one" input name="password" autocomplete="off"; }
@@ -97,8 +106,13 @@ pub(crate) async fn create(place: &VolumePlace<'_>) -> PageResult<ActionOutcome>
         target: place.to_command(),
         name: None,
         expires_s: request.parsed("expires", "validity", duration::parse)?,
-        upload_bytes: request.parsed("upload", "size", size::parse_with_unit)?,
-        upload_only: request.fields.has("upload-only"),
+        upload_bytes: request.parsed("upload", "size", |text| {
+            size::parse_with_unit(text.trim_end_matches(UPLOAD_ONLY))
+        })?,
+        upload_only: request
+            .fields
+            .bytes("upload")
+            .ends_with(UPLOAD_ONLY.as_bytes()),
         password: request.fields.text("password").map(SecretText),
         host: None,
     });

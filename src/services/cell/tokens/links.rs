@@ -247,8 +247,9 @@ impl TokenService {
             .map_err(CommandError::failed)?
             .is_none()
         {
-            let what =
-                format!("/{path} is ignored by `.gitignore`, and a link shows no ignored files");
+            let what = format!(
+                "/{path} is ignored by `.gitignore` or lies in a trash, and a link shows no such files"
+            );
             return Err(CommandError::failed(what)
                 .hint("copy it to a path that is not ignored, and share the copy"));
         }

@@ -1,4 +1,5 @@
-//! Tells a volume the paths of its links and tokens, so that a push moves no ignored file into their reach.
+//! Tells a volume the paths of its links and tokens, so that a push moves no ignored file into their reach, and
+//! ends the links whose targets it deletes.
 
 use std::sync::Arc;
 

@@ -100,8 +100,10 @@ pub(super) fn edit_in(
     volume.settle(&paths.collect::<Vec<_>>())?;
     let source = volume.clone();
     let is_confined = request.is_confined;
+    let author = request.author.clone();
     let done = volume.apply_client_changes(request.author, mode, move |view, stage, allocate| {
-        EditPlanner::new(&source, view, stage, allocate, is_confined).plan_batch(request.changes)
+        EditPlanner::new(&source, view, stage, allocate, &author, is_confined)
+            .plan_batch(request.changes)
     });
     let (created, view) = done??;
     Ok(EditOutcome { created, view })
@@ -124,9 +126,13 @@ pub(super) fn edit_group(
     let first = requests.first().ok_or(VolumeError::Invalid("no request"))?;
     let source = volume.clone();
     let is_confined = first.is_confined;
+    let author = first.author.clone();
     let done =
         volume.apply_client_changes(first.author.clone(), mode, move |view, stage, allocate| {
-            Ok(EditPlanner::new(&source, view, stage, allocate, is_confined).plan_group(requests))
+            Ok(
+                EditPlanner::new(&source, view, stage, allocate, &author, is_confined)
+                    .plan_group(requests),
+            )
         });
     done.flatten()
 }
@@ -200,12 +206,14 @@ impl<'a> EditPlanner<'a> {
         view: &'a View,
         stage: &'a MemoryStore,
         allocate: &'a mut dyn FnMut() -> FileId,
+        author: &'a str,
         is_confined: bool,
     ) -> Self {
         Self {
             saves: SavePlanner {
                 volume,
                 view,
+                author,
                 is_alone: false,
             },
             context: IntentContext {

@@ -24,6 +24,8 @@ use crate::{Volume, VolumeResult};
 pub(super) struct SavePlanner<'a> {
     pub(super) volume: &'a Volume,
     pub(super) view: &'a View,
+    /// The name of the client's token.
+    pub(super) author: &'a str,
     /// Whether the commit has a single change. Another change could alter the backup of a file that returns to its name.
     pub(super) is_alone: bool,
 }
@@ -71,6 +73,7 @@ impl SavePlanner<'_> {
         let vacated = VacatedPath {
             file: FormerFile::new(entry, record.as_ref(), &entry.versions),
             tenure: self.find_tenure(entry)?,
+            author: self.author.to_owned(),
             moved: to.map(|to| (to.dirs.to_vec(), to.name.clone())),
             heads: self.view.heads.clone(),
         };
@@ -275,7 +278,8 @@ impl SavePlanner<'_> {
         }
 
         changes.push(intent::write_versions(id, &replaced, content));
-        changes.extend(vacated.tenure.map(|tenure| tenure.pass_to(id)));
+        let tenure = vacated.tenure.filter(|_| vacated.author == self.author);
+        changes.extend(tenure.map(|tenure| tenure.pass_to(id)));
         self.volume.lock().vacated_paths.pop(&key);
         Ok(Some(PlannedSave {
             old: vacated.file.shown,

@@ -71,6 +71,7 @@ impl ReceiverSession<'_> {
         // The pusher knows nothing of the carried entries, so the pusher's state leaves them out.
         let pushed_count = changes.len();
         changes.extend(carried.changes);
+        changes.extend(self.end_interrupted_links(update.commit, view, stage)?);
         next.apply(&self.store.commit_context(), view, stage, &changes)?;
         next.unrecorded.clone_from(&update.ahead.commits);
         let mut parents = vec![update.commit];
