@@ -4,6 +4,7 @@
 //! text and adds attributes for large files; the import undoes this for a push. This file connects
 //! those pure steps to the repository. Threads: any. Nothing here waits for the volume's thread.
 
+mod backup_names;
 mod commits;
 mod differences;
 mod filter;

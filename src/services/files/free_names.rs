@@ -38,7 +38,8 @@ pub(super) fn list_alternatives(name: &EntryName) -> impl Iterator<Item = EntryN
 
 /// Returns whether the end of a name, from a dot on, is its last extension, or one such as `.tar.gz`.
 fn is_extension(end: &[u8]) -> bool {
-    let last = end.strip_prefix(b".tar.").unwrap_or(&end[1..]);
+    let after_dot = &end[1..];
+    let last = after_dot.strip_prefix(b"tar.").unwrap_or(after_dot);
     !last.contains(&b'.')
 }
 

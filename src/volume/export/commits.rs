@@ -267,10 +267,11 @@ impl CommitExporter {
                 && parents.iter().any(|p| p.is_pushed),
             parents: &parents,
             is_refresh,
-            guards_misread_rules: input
-                .commit
-                .header(EXPORT_HEADER)
-                .is_some_and(|rules| rules != FIRST_RULES),
+            guards_misread_rules: has_third_rules(&input.commit)
+                || input
+                    .commit
+                    .header(EXPORT_HEADER)
+                    .is_some_and(|rules| rules != FIRST_RULES),
             has_third_rules: has_third_rules(&input.commit),
             is_pointer: &|blob| Ok(read_pointer(from.repo, blob)?.is_some()),
             is_large: &|path| match &input.state {

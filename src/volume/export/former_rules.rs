@@ -9,9 +9,9 @@ use cellfs_base::id::Oid;
 use cellfs_model::record::RecordResult;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
+use super::backup_names::list_save_partners;
 use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, TreeListing};
 use super::rules::DirectoryRules;
-use super::tree::list_save_partners;
 use crate::rules::ignore::text::decode_rules;
 
 /// The names that lead from the root of a tree to a directory.

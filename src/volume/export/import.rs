@@ -37,7 +37,7 @@ pub(super) fn import_tree(
 ) -> RecordResult<Oid> {
     let trees = [content, exported, pushed].map(Some);
     // A client that has received a file of a trash may also delete it.
-    let rules = DirectoryRules::showing_trashes();
+    let rules = DirectoryRules::before_version_3();
     let mut frame = ImportFrame::open(objects, Vec::new(), trees, rules)?;
     let mut stack = Vec::new();
     loop {

@@ -19,6 +19,7 @@ use gix_attributes::{Search, StateRef};
 use gix_glob::Pattern;
 use gix_glob::pattern::{Case, Mode};
 
+use super::backup_names::list_originals;
 use super::generated;
 use super::listing::{
     self, ATTRIBUTES_FILE, IGNORE_FILE, TreeListing, is_displaced, original_name,
@@ -106,8 +107,8 @@ pub(super) struct DirectoryRules {
     /// As in git, no pattern can include a file below an ignored directory.
     inside_ignored: bool,
     inside_withheld: bool,
-    /// A trash holds files that have left the reach of their patterns, so clones get none. Earlier commits keep theirs.
-    shows_trashes: bool,
+    /// Trashes and backups hold files that have left the reach of their patterns. Earlier commits export them all the same.
+    is_before_version_3: bool,
     inside_trash: bool,
 }
 
@@ -119,10 +120,10 @@ enum PatternReading {
 }
 
 impl DirectoryRules {
-    /// Returns the rules at the root of a commit whose export treats a trash like any other directory.
-    pub(super) fn showing_trashes() -> Self {
+    /// Returns the rules at the root of a commit whose export treats trashes and backups like any other entry.
+    pub(super) fn before_version_3() -> Self {
         Self {
-            shows_trashes: true,
+            is_before_version_3: true,
             ..Self::default()
         }
     }
@@ -134,7 +135,7 @@ impl DirectoryRules {
         entries: &TreeListing,
     ) -> RecordResult<()> {
         self.inside_trash |=
-            !self.shows_trashes && has_trash_layout(objects, self.own_name(), entries)?;
+            !self.is_before_version_3 && has_trash_layout(objects, self.own_name(), entries)?;
         let ignore_files = read_ignore_files(objects, entries)?;
         let ignore = IgnoreText::join(ignore_files.iter().map(Vec::as_slice));
         let attributes = listing::read_file(objects, entries.get(ATTRIBUTES_FILE))?;
@@ -170,7 +171,7 @@ impl DirectoryRules {
             prefix: [&self.prefix, name, b"/"].concat(),
             inside_ignored: self.ignores(name, is_directory),
             inside_withheld: self.withholds(name, is_directory),
-            shows_trashes: self.shows_trashes,
+            is_before_version_3: self.is_before_version_3,
             inside_trash: self.hides_as_trash(name, is_directory),
         }
     }
@@ -186,13 +187,13 @@ impl DirectoryRules {
 
     pub(super) fn hides_as_trash(&self, name: &[u8], is_directory: bool) -> bool {
         self.inside_trash
-            || !self.shows_trashes && is_directory && is_trash_name(name, self.own_name())
+            || !self.is_before_version_3 && is_directory && is_trash_name(name, self.own_name())
     }
 
     /// Compares the rules of the same directory in two trees.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.chain.fingerprint == other.chain.fingerprint
-            && self.shows_trashes == other.shows_trashes
+            && self.is_before_version_3 == other.is_before_version_3
             && self.inside_trash == other.inside_trash
     }
 
@@ -247,8 +248,12 @@ impl DirectoryRules {
         self.hides_as_trash(name, is_directory) || named && !self.attributes(name).clone_ignored
     }
 
-    /// Whether a `.gitignore` that git misreads, or that nobody can read, may name an entry.
+    /// Whether a `.gitignore` that git misreads, or that nobody can read, may name an entry, or a file is the backup of an
+    /// ignored one.
     pub(super) fn withholds(&self, name: &[u8], is_directory: bool) -> bool {
+        if !is_directory && self.is_backup_of_ignored(name) {
+            return true;
+        }
         if self.chain.files.iter().all(|file| file.intended.is_none())
             || !self.inside_withheld && (name == IGNORE_FILE || name == ATTRIBUTES_FILE)
         {
@@ -259,6 +264,17 @@ impl DirectoryRules {
         named && !self.attributes(name).clone_ignored
     }
 
+    /// A pattern for the backup's own name decides, also a negative one.
+    fn is_backup_of_ignored(&self, name: &[u8]) -> bool {
+        let is_directory = false;
+        !self.is_before_version_3
+            && list_originals(name).any(|original| self.ignores_file(original))
+            && self
+                .find_pattern(name, is_directory, PatternReading::AsGit)
+                .is_none()
+            && !self.attributes(name).clone_ignored
+    }
+
     /// Whether the patterns match an entry, or the entry of which it is a conflict copy.
     fn names(&self, name: &[u8], is_directory: bool, reading: PatternReading) -> bool {
         let matches = |name: &[u8]| self.matches_ignore(name, is_directory, reading);
@@ -266,9 +282,19 @@ impl DirectoryRules {
     }
 
     fn matches_ignore(&self, name: &[u8], is_directory: bool, reading: PatternReading) -> bool {
+        let pattern = self.find_pattern(name, is_directory, reading);
+        pattern.is_some_and(|pattern| !pattern.is_negative())
+    }
+
+    fn find_pattern(
+        &self,
+        name: &[u8],
+        is_directory: bool,
+        reading: PatternReading,
+    ) -> Option<&Pattern> {
         let path = self.path(name);
         // The last matching pattern of the deepest file decides.
-        let verdict = self.chain.files.iter().rev().find_map(|files| {
+        self.chain.files.iter().rev().find_map(|files| {
             let relative = path.strip_prefix(files.prefix.as_slice())?;
             let intended = files
                 .intended
@@ -276,8 +302,7 @@ impl DirectoryRules {
                 .filter(|_| reading == PatternReading::AsIntended);
             let patterns = intended.unwrap_or(&files.ignore).patterns();
             last_match(patterns, relative, is_directory)
-        });
-        verdict.is_some_and(|pattern| !pattern.is_negative())
+        })
     }
 
     /// Looks up an entry's attributes, without the generated lines.

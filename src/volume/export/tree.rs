@@ -9,6 +9,7 @@ use cellfs_model::record::RecordResult;
 use cellfs_model::record::git_tree::FILE;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
+use super::backup_names::list_save_partners;
 use super::generated::{self, FilterOverride, GeneratedLines};
 use super::listing::{self, ATTRIBUTES_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
@@ -28,7 +29,7 @@ fn root_rules(has_third_rules: bool) -> DirectoryRules {
     if has_third_rules {
         DirectoryRules::default()
     } else {
-        DirectoryRules::showing_trashes()
+        DirectoryRules::before_version_3()
     }
 }
 
@@ -414,23 +415,6 @@ impl TreeExport<'_> {
         frame.output.insert(ATTRIBUTES_FILE.to_vec(), entry);
         Ok(())
     }
-}
-
-/// Lists the names of the files of which a file may be a backup, a swap file or the next version. Exported ids depend on
-/// the result.
-pub(super) fn list_save_partners(name: &[u8]) -> impl Iterator<Item = Vec<u8>> {
-    const BACKUP_MARKS: [&str; 7] = ["~", ".~1~", ".bak", ".old", ".orig", ".tmp", "_original"];
-    let backups = BACKUP_MARKS
-        .iter()
-        .map(move |mark| [name, mark.as_bytes()].concat());
-
-    // Programs append a mark to the original's name, and may put a dot or a number sign before it.
-    let starts = 0..=usize::from(matches!(name.first(), Some(b'.' | b'#')));
-    let originals = starts.flat_map(move |start| {
-        let ends = (start + 1..name.len()).filter(move |end| b".~#_".contains(&name[*end]));
-        ends.map(move |end| name[start..end].to_vec())
-    });
-    backups.chain(originals)
 }
 
 /// A directory in a submodule's place turns the link into a conflict copy. Clients get the link
