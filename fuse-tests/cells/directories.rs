@@ -39,6 +39,22 @@ fn a_directory_comes_back_with_its_volume_and_its_options() {
         "cellfs umount Documents; cellfs mount Documents --volume work; test -e Documents/plan",
     );
     machine.refuse("cellfs mount --adopt", "--adopt needs a directory");
+
+    // A token or an address without `--volume` is for the folder of the working directory.
+    machine.run("cellfs umount Documents; cellfs mount Documents --volume cell");
+    for (dir, volume) in [("Documents", "cell"), ("Work", "work")] {
+        let url = machine.run(&format!("(cd {dir}; cellfs volume url)"));
+        assert_contains(&url, &[&format!("/{volume}.git")]);
+        let token = machine.run(&format!("(cd {dir}; cellfs token create {volume} --json)"));
+        assert_contains(
+            &token.replace(' ', ""),
+            &[&format!(r#""volume":"{volume}""#)],
+        );
+    }
+
+    // A new directory in the place of a removed one does not inherit its volume.
+    machine.run("sleep 0.1; mkdir Gone; touch Gone/private");
+    machine.refuse("cellfs mount Gone --adopt", "--volume Gone");
 }
 
 #[needs::fuse]

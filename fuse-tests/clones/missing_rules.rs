@@ -158,6 +158,52 @@ fn clones_get_no_trash() {
 
 #[needs::fuse]
 #[test]
+fn no_way_through_a_trash_reveals_a_file_or_holds_back_an_ordinary_one() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    sh(
+        node.dir(),
+        "mkdir -p app data/Trash/files data/Trash/info Trash; touch data/Trash/info/key.trashinfo; \
+         echo key >app/.gitignore; echo SECRET >app/key; echo 1 >doc; echo 2 >junk",
+    );
+    let work = clone(&lab, &node, "work");
+    let take_steps = |steps: &[&str]| {
+        for step in steps {
+            sh(node.dir(), step);
+            pull(&node, &work);
+        }
+    };
+    write(&work, ".trash/key", "pushed");
+    push(&work);
+    take_steps(&[
+        "cp app/key .trash/key",
+        // A trash loses its information files before it is emptied.
+        "cp app/key data/Trash/files/key",
+        "rm data/Trash/info/key.trashinfo",
+        "mkdir data/Trash/expunged; mv data/Trash/files/key data/Trash/expunged/1",
+        "mv doc .trash/doc; rm junk",
+    ]);
+    node.cli(&["purge", "--volume", "cell", "junk", "--yes"]);
+    let work = clone(&lab, &node, "purged");
+    sh(node.dir(), "mv .trash/doc doc");
+    pull(&node, &work);
+    assert!(work.join("doc").exists());
+
+    for step in [
+        "mv app/key .trash/secret",
+        "rm app/.gitignore",
+        "echo example >app/key",
+        "mv app/key .trash/example",
+        "mv .trash/secret app/key",
+    ] {
+        sh(node.dir(), step);
+        pull(&node, &work);
+    }
+    assert!(!git(&work, &["log", "--all", "-p", "-m"]).contains("SECRET"));
+}
+
+#[needs::fuse]
+#[test]
 fn neither_a_save_nor_a_restore_reveals_a_file_whose_gitignore_is_missing() {
     let lab = TestCluster::new();
     let node = lab.first("a");

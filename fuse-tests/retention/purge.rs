@@ -14,7 +14,7 @@ use harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_
 use testkit::fresh_noise;
 
 use super::history::{clone, read_past, refusal, stores, use_node};
-use super::{ATTRIBUTES, commit, failure, file_log, wait_for_peer};
+use super::{ATTRIBUTES, commit, failure, file_log, remove, wait_for_peer};
 
 pub(crate) const SECRET: &str = "password=hunter2";
 
@@ -225,6 +225,24 @@ fn purge_of_earlier_versions_keeps_the_file_and_other_files() {
 }
 
 #[slow]
+#[needs::fuse]
+#[test]
+fn purged_content_that_is_written_again_is_stored() {
+    let lab = TestCluster::new();
+    let [first, second] = lab.cell(2).try_into().expect("two nodes");
+    // The second round leaves every tree that the third one needs.
+    for _ in 0..2 {
+        commit(&first, "again", SECRET);
+        remove(&first, "again");
+    }
+    purge(&first, &["again", "--yes"]);
+    commit(&first, "again", SECRET);
+    wait_converged(&[&first, &second], "cell", SOON);
+    for node in [first.stop().start(), second] {
+        assert_eq!(fs::read_to_string(node.at("again")).expect("read"), SECRET);
+    }
+}
+
 #[needs::fuse]
 #[test]
 fn open_file_keeps_its_content_until_it_is_closed() {

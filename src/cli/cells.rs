@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use cellfs_base::id::VolumeName;
 use cellfs_base::named_cells::{self, DEFAULT_CELL};
 use cellfs_control::failure::CommandResult;
+use cellfs_services::members::standing::NodeStanding;
 
 use super::args::StateArgs;
 use super::output::print_line;
@@ -89,6 +90,19 @@ pub(super) fn parse_name(text: &str) -> Result<String, &'static str> {
 pub(super) fn list_unless_chosen(args: &StateArgs) -> Option<Vec<LocalCell>> {
     let all = LocalCell::list();
     (!args.is_chosen() && all.iter().any(|cell| !cell.is_default())).then_some(all)
+}
+
+/// Like [`list_unless_chosen`], but without the cells that the machine has left, unless it has left all.
+pub(super) fn list_joined_unless_chosen(args: &StateArgs) -> Option<Vec<LocalCell>> {
+    let has_left = |cell: &LocalCell| {
+        let standing = NodeStanding::read(&cell.state);
+        standing
+            .membership()
+            .is_some_and(|membership| !membership.is_member)
+    };
+    let (left, joined): (Vec<_>, Vec<_>) =
+        list_unless_chosen(args)?.into_iter().partition(has_left);
+    Some(if joined.is_empty() { left } else { joined })
 }
 
 /// Runs a command for each cell, below a line with the cell's name. A failure does not keep it from the next cell.

@@ -49,7 +49,7 @@ pub(super) fn parse_level(text: &str) -> Result<ConsistencyLevel, String> {
 
 pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
     let covers_machine = args.path.is_none() && args.volume.name()?.is_none();
-    let cells = cells::list_unless_chosen(&args.show.state).filter(|_| covers_machine);
+    let cells = cells::list_joined_unless_chosen(&args.show.state).filter(|_| covers_machine);
     match cells {
         Some(cells) if args.show.json => sync_as_json(args, &cells),
         Some(cells) => cells::run_for_each(&cells, |state| sync_cell(args, state)),

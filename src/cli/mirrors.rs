@@ -17,6 +17,7 @@ use super::output::{
     TextTable, note_names, print_json_list, print_line, print_note, print_raw, short_id,
 };
 use super::paths::quoted;
+use super::volume_paths::select_volume;
 use super::volumes::VolumeNames;
 
 #[derive(Debug, Subcommand)]
@@ -76,7 +77,10 @@ pub(super) struct AddMirrorArgs {
 pub(super) fn run(command: MirrorSubcommand) -> CommandResult<()> {
     match command {
         MirrorSubcommand::Add(args) => {
-            let change = args.show.call(&add_command(&args)?)?;
+            let mut request = add_command(&args)?;
+            let mut client = args.show.connect()?;
+            request.volume = select_volume(&mut client, &args.volume)?;
+            let change = client.call(&request)?;
             args.show
                 .print(&change, |change| print_change(change, "added"))
         }

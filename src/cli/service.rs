@@ -41,7 +41,11 @@ pub(super) fn run(command: &ServiceSubcommand) -> CommandResult<()> {
         ServiceSubcommand::Enable(_) => enable(state),
         ServiceSubcommand::Disable(_) => disable(&state.dir()),
     };
-    match cells::list_unless_chosen(chosen) {
+    let covered = match command {
+        ServiceSubcommand::Enable(_) => cells::list_joined_unless_chosen(chosen),
+        ServiceSubcommand::Disable(_) => cells::list_unless_chosen(chosen),
+    };
+    match covered {
         Some(cells) => cells::run_for_each(&cells, apply),
         None => apply(chosen),
     }

@@ -19,7 +19,7 @@ use super::args::{OutputArgs, VolumeArgs};
 use super::output::{
     TextTable, format_time, or_text, print_json, print_json_list, print_line, print_note,
 };
-use super::volume_paths::resolve_in_folder;
+use super::volume_paths::{resolve_in_folder, select_volume};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TokenSubcommand {
@@ -133,6 +133,8 @@ fn create(args: &NewTokenArgs) -> CommandResult<()> {
         print_note(format!("the token is for /{} in the volume", found.path));
         command.volume = found.volume;
         command.path = found.path;
+    } else if !command.all_volumes {
+        command.volume = select_volume(&mut client, &args.volume)?;
     }
     let response = client.call(&command)?;
     let token = changed_token(&response)?;

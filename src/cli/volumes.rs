@@ -17,6 +17,7 @@ use clap::{Args, Subcommand};
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::output::{TextTable, confirm, print_json, print_json_list, print_line, print_note};
+use super::volume_paths::select_volume;
 use super::web::warn_if_refused;
 
 #[derive(Debug, Subcommand)]
@@ -273,8 +274,10 @@ pub(super) struct UrlArgs {
 }
 
 pub(super) fn url(args: UrlArgs) -> CommandResult<()> {
-    let url = args.state.call(&UrlCommand {
-        volume: args.volume.name()?,
+    let mut client = args.state.connect()?;
+    let volume = select_volume(&mut client, &args.volume)?;
+    let url = client.call(&UrlCommand {
+        volume,
         write: args.write,
         host: args.host.clone(),
     })?;

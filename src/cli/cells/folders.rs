@@ -4,6 +4,7 @@
 //! command in the place of a stopped cell does not reach another one. No function enters a folder.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use cellfs_base::known_folders::{KnownFolder, KnownFolders};
 use cellfs_base::mount_table::{self, FS_TYPE, MountEntry};
@@ -13,6 +14,7 @@ use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::volumes::reports::MountStatus;
 
 use super::LocalCell;
+use crate::cli::mount_point::{has_files, is_cellfs_mount};
 
 /// The folder in which a path lies.
 #[derive(Debug)]
@@ -49,6 +51,22 @@ pub(in crate::cli) fn list_remembered() -> CommandResult<Vec<(LocalCell, KnownFo
         .filter(|(_, folder)| is_last(folder))
         .cloned()
         .collect())
+}
+
+/// Returns whether a directory has files of its own, and was created after a folder was last mounted at its path.
+pub(in crate::cli) fn is_made_anew(dir: &Path) -> CommandResult<bool> {
+    if is_cellfs_mount(dir) || !has_files(dir) {
+        return Ok(false);
+    }
+    let Ok(created) = dir.metadata().and_then(|metadata| metadata.created()) else {
+        return Ok(false);
+    };
+    let is_older =
+        |folder: &KnownFolder| UNIX_EPOCH + Duration::from_millis(folder.mounted_ms + 1) < created;
+    let remembered = list_remembered()?;
+    Ok(remembered
+        .iter()
+        .any(|(_, folder)| folder.dir() == dir && is_older(folder)))
 }
 
 /// The cellfs folders that this process can see.

@@ -86,6 +86,9 @@ fn has_secret(source: &ConfigLayer) -> bool {
 /// Returns the cell that has a folder on exactly this directory.
 fn find_owner(dir: Option<&Path>) -> CommandResult<Option<LocalCell>> {
     let Some(dir) = dir else { return Ok(None) };
+    if folders::is_made_anew(dir)? {
+        return Ok(None);
+    }
     let folder = folders::find_enclosing(dir)?;
     Ok(folder
         .filter(|folder| folder.dir == dir)

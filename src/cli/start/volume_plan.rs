@@ -41,7 +41,8 @@ pub(super) fn plan_volume(
     wish: AdoptionWish,
 ) -> CommandResult<VolumePlan> {
     let known = folders::read_known(&options.state)?;
-    let own = known.iter().find(|folder| folder.dir() == dir);
+    let is_new = folders::is_made_anew(dir)?;
+    let own = known.iter().find(|folder| folder.dir() == dir && !is_new);
     let mut plan = VolumePlan {
         volume: own.map(|folder| folder.volume.clone()),
         is_named: false,

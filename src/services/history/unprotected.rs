@@ -75,7 +75,7 @@ pub(super) fn list_unprotected(
         let lacks_rules = if filters.past.names_file(name) {
             lacks_rules_above
         } else {
-            !(keeps_own_rules && filters.present.has_ignore_file())
+            filters.past.is_withholding() && !(keeps_own_rules && filters.present.has_ignore_file())
         };
         if lacks_rules {
             unprotected.push(entry);

@@ -342,6 +342,7 @@ impl Volume {
                 return self.hash_and_mend(s, limits).map(in_place);
             }
             if grows_in_place(s) {
+                s.record.note_partial_version();
                 let hashed = self.large.hash_overlay(s, limits);
                 // A program may have begun to overwrite the file during the pass.
                 if grows_in_place(s) {

@@ -32,6 +32,8 @@ use crate::history::view::HeadInfo;
 
 /// The value of [`EXPORT_HEADER`] in a rewritten commit, which is never rewritten again.
 pub(super) const REWRITTEN: &[u8] = b"done";
+/// Replaces the message of a commit that changes a hidden file.
+pub(super) const ANONYMOUS_MESSAGE: &[u8] = b"Update files\n";
 /// The value of [`EXPORT_HEADER`] in commits whose export reads `.gitignore` only as git does.
 const FIRST_RULES: &[u8] = b"1";
 /// The first value of [`EXPORT_HEADER`] with which clones get no trash.
@@ -378,7 +380,7 @@ pub(super) fn rewrite(
     headers.push((EXPORT_HEADER.into(), REWRITTEN.to_vec()));
     if findings.hidden_changed && !commit.message.starts_with(REFRESH_MESSAGE.as_bytes()) {
         headers.retain(|(name, _)| name != IDS_HEADER.as_bytes());
-        commit.message = b"Update files\n".to_vec();
+        commit.message = ANONYMOUS_MESSAGE.to_vec();
     }
     commit.put(objects)
 }

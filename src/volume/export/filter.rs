@@ -77,6 +77,8 @@ impl FilteredDirectory {
 pub struct CloneFilter {
     view: View,
     commits: Rc<[FilteredDirectory]>,
+    /// One of the commits keeps files that no pattern names out of clones.
+    is_withholding: bool,
 }
 
 cellfs_base::opaque_debug!(CloneFilter);
@@ -97,7 +99,11 @@ impl CloneFilter {
         let rules = DirectoryRules::default();
         let root = FilteredDirectory::read(&*view.stage, Some(view.tree), None, rules)?;
         let commits = Rc::new([root]);
-        Ok(Self { view, commits })
+        Ok(Self {
+            view,
+            commits,
+            is_withholding: false,
+        })
     }
 
     /// Compares the rules of the directory with those of `target`, on a sample for each pattern.
@@ -133,6 +139,12 @@ impl CloneFilter {
         commits.any(|commit| commit.rules.hides_file_at(&[name.to_vec()]))
     }
 
+    /// Returns whether hidden files may have lost their patterns. Otherwise only a purge hides a file that no pattern names.
+    #[must_use]
+    pub fn is_withholding(&self) -> bool {
+        self.is_withholding
+    }
+
     /// Returns whether the directory itself has a `.gitignore`.
     #[must_use]
     pub fn has_ignore_file(&self) -> bool {
@@ -158,6 +170,7 @@ impl CloneFilter {
         Ok(Self {
             view: self.view.clone(),
             commits: self.commits.iter().map(enter).collect::<Result<_, _>>()?,
+            is_withholding: self.is_withholding,
         })
     }
 
@@ -204,9 +217,11 @@ impl HistoryExport {
         let ids = BTreeSet::from_iter(ids.iter().copied());
         let tree_of = |id| git_commit::read(&*view.stage, &id).map(|commit| Some(commit.tree));
         let mut commits = Vec::new();
+        let mut is_withholding = false;
         for id in ids {
             let exported = match self.export_of(view, id)? {
                 Some(exported) if exported.status != ExportStatus::Legacy => {
+                    is_withholding |= exported.status == ExportStatus::Withholding;
                     Some(tree_of(exported.id)?)
                 }
                 _ => None,
@@ -221,6 +236,7 @@ impl HistoryExport {
         Ok(CloneFilter {
             view,
             commits: commits.into(),
+            is_withholding,
         })
     }
 

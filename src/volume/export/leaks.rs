@@ -10,7 +10,7 @@ use cellfs_model::record::commit_graph::CommitGraph;
 use cellfs_model::record::{RecordResult, git_commit};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
-use super::commits::rewrite;
+use super::commits::{ANONYMOUS_MESSAGE, rewrite};
 use super::generated;
 use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
@@ -34,6 +34,8 @@ pub(super) struct AddedFile {
 #[derive(Default)]
 pub(super) struct DirectoryChanges {
     pub(super) added: Vec<AddedFile>,
+    /// Temporary names that went while a hidden file changed. That file may be gone by now.
+    pub(super) hidden_saves: HashSet<Vec<u8>>,
     /// The latest tree of the directory that has a `.gitignore`.
     pub(super) last_with_rules: Option<Oid>,
 }
@@ -95,7 +97,10 @@ impl LeakedFiles {
         let last_with_rules = |changed: &DirectoryChanges| changed.last_with_rules;
         let trees = [content, exported];
         visit_directories(objects, &changes, last_with_rules, trees, |dir, changed| {
-            let ignored = select_ignored(objects, &changed.added, dir)?;
+            let mut ignored = select_ignored(objects, &changed.added, dir)?;
+            ignored.extend(changed.added.iter().filter(|file| {
+                changed.hidden_saves.contains(&file.name) && dir.is_absent(&file.name)
+            }));
             for files in ignored.chunk_by(|a, b| a.commit == b.commit) {
                 // A file that is exported against its commit's own rules is tracked.
                 let own = read_rules(objects, files[0].commit, &dir.path)?;
@@ -298,6 +303,11 @@ pub(super) fn read_changes(
         for parent in &commit.parents {
             trees.push(git_commit::read(objects, parent)?.tree);
         }
+        if commit.message == ANONYMOUS_MESSAGE {
+            for parent in &trees {
+                note_hidden_saves(objects, *parent, commit.tree, &mut changes)?;
+            }
+        }
         let mut stack = vec![(DirectoryPath::new(), commit.tree, trees)];
         while let Some((path, tree, trees)) = stack.pop() {
             let parents = trees
@@ -330,6 +340,32 @@ pub(super) fn read_changes(
         }
     }
     Ok(changes)
+}
+
+/// Notes the temporary names that the tree `old` has, and that `new` lacks.
+fn note_hidden_saves(
+    objects: &dyn ObjectStore,
+    old: Oid,
+    new: Oid,
+    changes: &mut HashMap<DirectoryPath, DirectoryChanges>,
+) -> RecordResult<()> {
+    let mut stack = vec![(DirectoryPath::new(), old, Some(new))];
+    while let Some((path, old, new)) = stack.pop() {
+        let after = listing::read(objects, new)?;
+        let changed = changes.entry(path.clone()).or_default();
+        for (name, entry) in listing::read(objects, Some(old))? {
+            if entry.is_tree() && after.get(&name) != Some(&entry) {
+                stack.push((
+                    join(&path, &name),
+                    entry.id,
+                    listing::subtree(&after, &name),
+                ));
+            } else if !after.contains_key(&name) && is_temporary_name(&name) {
+                changed.hidden_saves.insert(name);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns the files among a directory's `added` files that clones now lack because of the rules.
@@ -423,12 +459,16 @@ mod tests {
 
     /// Checks what becomes of a line of exported trees whose first commit is published.
     fn assert_cleaned(history: &[&str], hidden: &str, expected: &[&str]) {
+        assert_cleaned_with(b"change\n", history, hidden, expected);
+    }
+
+    fn assert_cleaned_with(message: &[u8], history: &[&str], hidden: &str, expected: &[&str]) {
         let objects = MemoryStore::default();
         let cache = GraphCache::default();
         let mut commits = Vec::new();
         for files in history {
             let parents = Vec::from_iter(commits.first().copied());
-            let commit = GitCommit::by_cellfs(tree(&objects, files), parents, 0, b"change\n");
+            let commit = GitCommit::by_cellfs(tree(&objects, files), parents, 0, message);
             commits.insert(0, commit.put(&objects).unwrap());
         }
 
@@ -521,6 +561,14 @@ mod tests {
         ] {
             let history = [rules, &format!("{rules} {name}"), rules];
             assert_cleaned(&history, ".env=s", &[rules]);
+        }
+    }
+
+    #[test]
+    fn the_save_of_a_hidden_file_is_left_out_after_that_file_is_gone() {
+        for temporary in ["sedAb3xYz=s", "p/q/sedAb3xYz=s"] {
+            let history = ["a=1", &format!("a=1 {temporary}"), "a=1"];
+            assert_cleaned_with(ANONYMOUS_MESSAGE, &history, "", &["a=1"]);
         }
     }
 

@@ -3,7 +3,7 @@
 //! A refresh commit releases every file that no pattern names, so the node makes none while there is an orphan.
 //! Invariant: nothing here changes the exported form of a commit. Threads: any that may block.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -13,14 +13,14 @@ use cellfs_model::merge::escape::unescape;
 use cellfs_model::record::{RecordResult, git_commit};
 use cellfs_storage::git::objects::{ObjectStore, RedactedStore};
 
-use super::commits::{CommitExporter, ExportSource};
+use super::commits::{CommitExporter, ExportSource, is_folder_commit};
 use super::former_rules::{
     DirectoryNames, DirectoryWithRules, FilesByDirectory, FormerIgnoreFile, diff_rule_files,
     list_unnamed_files,
 };
 use super::index::{ExportIndex, ExportStatus};
 use super::listing::IGNORE_FILE;
-use super::trash_moves::{HOME_TRASH, diff_trashes};
+use super::trash_moves::diff_trashes;
 use super::{HistoryExport, INDEX_FILE};
 use crate::VolumeResult;
 use crate::history::view::View;
@@ -67,8 +67,8 @@ impl OrphanSearches {
 struct FormerRuleSearch<'a> {
     objects: &'a dyn ObjectStore,
     pending: FilesByDirectory,
-    /// The pending files that have come out of a trash, and whose way there is not found yet.
-    put_back: FilesByDirectory,
+    /// The pending files that have come out of a trash, each with its blob, and whose way there is not found yet.
+    put_back: BTreeMap<DirectoryNames, BTreeMap<Vec<u8>, Oid>>,
     found: Vec<UnnamedFiles>,
 }
 
@@ -125,20 +125,18 @@ impl FormerRuleSearch<'_> {
         for (directory, pending) in self.pending.iter().filter(|_| !blobs.is_empty()) {
             let before = DirectoryWithRules::read(self.objects, old, directory)?;
             let after = DirectoryWithRules::read(self.objects, new, directory)?;
-            let is_put_back = |name: &&Vec<u8>| {
-                before.find(name).is_none()
-                    && after.find(name).is_some_and(|blob| blobs.contains(&blob))
-            };
-            let names = self.put_back.entry(directory.clone()).or_default();
-            names.extend(pending.iter().filter(is_put_back).cloned());
+            let arrived = pending.iter().filter(|name| before.find(name).is_none());
+            let files = arrived.filter_map(|name| Some((name.clone(), after.find(name)?)));
+            let put_back = self.put_back.entry(directory.clone()).or_default();
+            put_back.extend(files.filter(|(_, blob)| blobs.contains(blob)));
         }
         self.put_back.retain(|_, names| !names.is_empty());
         Ok(())
     }
 
     /// Judges the files that were put back, if they went to a trash between two trees. `exported` is the form of `old`
-    /// that clones have.
-    fn judge_put_back(&mut self, [old, exported]: [Oid; 2], new: Oid) -> RecordResult<()> {
+    /// that clones have, unless a purge has removed it.
+    fn judge_put_back(&mut self, [old, new]: [Oid; 2], exported: Option<Oid>) -> RecordResult<()> {
         if diff_trashes(self.objects, new, old)?.is_empty() {
             return Ok(());
         }
@@ -147,16 +145,19 @@ impl FormerRuleSearch<'_> {
             let Some(pending) = self.pending.get_mut(directory) else {
                 continue;
             };
-            let [before, shown, after] = [old, exported, new]
-                .map(|tree| DirectoryWithRules::read(self.objects, tree, directory));
-            let [before, shown, after] = [before?, shown?, after?];
-            let has_left =
-                |name: &Vec<u8>| before.find(name).is_some() && after.find(name).is_none();
+            let read = |tree| DirectoryWithRules::read(self.objects, tree, directory);
+            let [before, after] = [read(old)?, read(new)?];
+            let shown = exported.map(read).transpose()?;
+            let was_public =
+                |name: &[u8]| shown.as_ref().is_some_and(|dir| dir.find(name).is_some());
+            let has_left = |name: &Vec<u8>, blob: &mut Oid| {
+                before.find(name) == Some(*blob) && after.find(name).is_none()
+            };
             let mut public = Vec::new();
             let mut named = Vec::new();
-            for name in put_back.extract_if(.., has_left) {
+            for (name, _) in put_back.extract_if(.., has_left) {
                 // A file that had lost its pattern before stays pending.
-                if shown.find(&name).is_some() {
+                if was_public(&name) {
                     public.extend(pending.take(&name));
                 } else if before.has_named_file(&name) {
                     named.extend(pending.take(&name));
@@ -180,10 +181,7 @@ impl FormerRuleSearch<'_> {
     /// Releases the files that no rule has ever named, such as one that was moved out of a trash to a new path. The whole
     /// history must have been read.
     fn release_unnamed(&mut self) {
-        // A trash that is being emptied may have lost the files by which it was recognized.
-        let is_outside_trash =
-            |directory: &DirectoryNames, _: &mut _| directory.iter().all(|name| name != HOME_TRASH);
-        for (directory, names) in self.pending.extract_if(.., is_outside_trash) {
+        for (directory, names) in std::mem::take(&mut self.pending) {
             self.found.push(UnnamedFiles {
                 directory,
                 names: Vec::from_iter(names),
@@ -223,7 +221,7 @@ fn trace_unnamed_files(
     let mut search = FormerRuleSearch {
         objects,
         pending: list_unnamed_files(objects, oldest, tree_of(exported)?)?,
-        put_back: FilesByDirectory::new(),
+        put_back: BTreeMap::new(),
         found: Vec::new(),
     };
 
@@ -242,19 +240,18 @@ fn trace_unnamed_files(
             is_whole = false;
             continue;
         };
+        is_whole &= !is_cut_off(objects, id)?;
         for parent in input.predecessors {
-            let Some(known) = exporter.index.get(&parent) else {
-                is_whole = false;
-                continue;
-            };
-            if known.status == ExportStatus::Pushed {
+            if git_commit::read(objects, &parent).is_ok_and(|commit| !is_folder_commit(&commit)) {
                 continue;
             }
+            let known = exporter.index.get(&parent);
+            let shown = known.and_then(|known| tree_of(known.id).ok());
             let mut compare = || -> RecordResult<Oid> {
                 let old = tree_of(parent)?;
                 search.note_put_back(old, tree)?;
                 if !search.put_back.is_empty() {
-                    search.judge_put_back([old, tree_of(known.id)?], tree)?;
+                    search.judge_put_back([old, tree], shown)?;
                 }
                 search.compare(old, tree)?;
                 Ok(old)
@@ -274,6 +271,14 @@ fn trace_unnamed_files(
     exporter.orphan_searches.insert(content, files.clone());
     exporter.release_memory();
     Ok(files)
+}
+
+/// Whether a cut has removed a parent of a commit.
+fn is_cut_off(objects: &dyn ObjectStore, id: Oid) -> RecordResult<bool> {
+    let parents = git_commit::read_exact(objects, &id)?.parents;
+    Ok(parents
+        .iter()
+        .any(|parent| objects.hides_parent(&id, parent)))
 }
 
 fn to_volume_path(directory: &[Vec<u8>], name: &[u8]) -> VolumeResult<VolumePath> {

@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use super::leaks::{AddedFile, DirectoryPath, read_changes, select_ignored, visit_directories};
 
+/// No file has this name. Among a directory's names, it stands for the save of a hidden file.
+const HIDDEN_SAVE: &[u8] = b"";
+
 /// What the commits have added to one directory.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct DirectorySummary {
@@ -40,6 +43,9 @@ impl ChangeSummary {
             if let Some(tree) = changed.last_with_rules {
                 summary.last_with_rules = Some(RawOid(tree));
             }
+            if !changed.hidden_saves.is_empty() {
+                summary.names.insert(HIDDEN_SAVE.to_vec());
+            }
             for file in changed.added {
                 summary.blobs.push(abbreviate(file.blob));
                 summary.names.insert(file.name);
@@ -59,6 +65,7 @@ impl ChangeSummary {
         let last_with_rules = |summary: &DirectorySummary| Some(summary.last_with_rules?.0);
         let trees = [content, exported];
         visit_directories(objects, &self.0, last_with_rules, trees, |dir, summary| {
+            is_suspect |= summary.names.contains(HIDDEN_SAVE);
             // These stand for all versions of each name. The blobs are judged below.
             let unknown = content.kind().null();
             let absent = summary.names.iter().filter(|name| dir.is_absent(name));

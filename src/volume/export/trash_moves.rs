@@ -20,7 +20,10 @@ const OTHER_NAMES: [&[u8]; 5] = [
     b".stversions",
 ];
 /// The name of a user's own trash, which lies wherever `XDG_DATA_HOME` says.
-pub(super) const HOME_TRASH: &[u8] = b"Trash";
+const HOME_TRASH: &[u8] = b"Trash";
+
+/// What such a trash has besides its information files, also while it is emptied and afterwards.
+const HOME_TRASH_PARTS: [&[u8]; 3] = [b"files", b"expunged", b"directorysizes"];
 
 /// Returns whether the name of a directory and that of its parent make it a trash.
 pub(super) fn is_trash_name(name: &[u8], parent: &[u8]) -> bool {
@@ -37,7 +40,10 @@ pub(super) fn has_trash_layout(
         return Ok(false);
     }
     let notes = listing::read(objects, listing::subtree(entries, b"info"))?;
-    Ok(notes.keys().any(|note| note.ends_with(INFO_SUFFIX)))
+    let has_part = HOME_TRASH_PARTS
+        .iter()
+        .any(|part| entries.contains_key(*part));
+    Ok(has_part || notes.keys().any(|note| note.ends_with(INFO_SUFFIX)))
 }
 
 /// Returns the blobs that `tree` has in a trash, and that `other` does not have at the same path.

@@ -285,7 +285,10 @@ impl TreeExport<'_> {
             return Ok((is_ignored || is_withheld) && is_new());
         }
         if is_ignored {
-            return Ok(!self.is_tracked(frame, name, entry)?);
+            // A hidden file can take the name of one that a client has pushed into a trash.
+            let is_newly_trashed = frame.rules.hides_as_trash(name, entry.is_tree())
+                && !parents().any(|p| p.has(name, entry) && p.exports_file(name));
+            return Ok(is_newly_trashed || !self.is_tracked(frame, name, entry)?);
         }
 
         // Files that clones have already stay, or unreadable rules would empty every clone.

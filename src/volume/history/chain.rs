@@ -23,11 +23,13 @@ use cellfs_model::record::commit::UnrecordedCommit;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordStore, commit as record_commit};
-use cellfs_storage::chunk::manifest;
+use cellfs_storage::chunk::{manifest, pointer};
 use cellfs_storage::git::batch::{BatchedObject, ObjectBatch, ObjectForm};
 use cellfs_storage::git::closure;
 use cellfs_storage::git::id_filter::IdFilter;
-use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use cellfs_storage::git::objects::{
+    GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore, id_of,
+};
 
 use super::derive;
 use super::view::{HeadInfo, View};
@@ -141,6 +143,8 @@ pub struct PreparedCommit {
     pub unrecorded: Vec<UnrecordedCommit>,
     /// A keep-commit that references new blobs missing from the content tree, such as merge inputs.
     pub keep_commit: Option<Oid>,
+    /// The blobs of the changes. After a purge, a stored tree can name one that the store lacks.
+    new_blobs: Vec<Oid>,
     /// The merge rules, or `None` for a commit without parents.
     pub rules: Option<MergeRules>,
 }
@@ -159,6 +163,7 @@ impl PreparedCommit {
             tree: view.tree,
             unrecorded: Vec::new(),
             keep_commit: None,
+            new_blobs: Vec::new(),
             rules: view.rules(),
         }
     }
@@ -206,6 +211,18 @@ impl PreparedCommit {
         let stored = changes.iter().filter(is_stored);
         let mut blobs: BTreeSet<Oid> = stored.filter_map(RecordChange::blob).collect();
         blobs.retain(|b| !b.is_null());
+        self.new_blobs.extend(&blobs);
+        let large = changes.iter().filter(|c| c.kind() == Some(FileKind::Large));
+        let mut tops = BTreeSet::new();
+        for head in large.filter_map(RecordChange::blob) {
+            let head = stage.get(&head, ObjectKind::Blob)?;
+            // An invalid manifest head references no objects.
+            if let Ok(head) = manifest::parse_head(&head) {
+                tops.insert(head.top);
+                self.new_blobs
+                    .push(id_of(ObjectKind::Blob, &pointer::pointer(&head)));
+            }
+        }
         if let (Some(content), false) = (self.content, blobs.is_empty()) {
             let (_, named) = collect_unwritten(stage, &base.stage, vec![content], &blobs)?;
             blobs.retain(|b| !named.contains(b));
@@ -214,13 +231,6 @@ impl PreparedCommit {
             return Ok(());
         }
 
-        let large = changes.iter().filter(|c| c.kind() == Some(FileKind::Large));
-        let mut tops = BTreeSet::new();
-        for head in large.filter_map(RecordChange::blob) {
-            let head = stage.get(&head, ObjectKind::Blob)?;
-            // An invalid manifest head references no objects.
-            tops.extend(manifest::parse_head(&head).ok().map(|h| h.top));
-        }
         self.keep_commit = Some(record_commit::keep_alive(stage, blobs, tops, self.stamp)?);
         Ok(())
     }
@@ -383,6 +393,7 @@ pub fn make_durable(
         tips,
     };
     let id = record_commit::encode(stage, new)?;
+    roots.extend(s.new_blobs);
     roots.push(id);
     // The objects must precede the head record: recovery trusts every head in the journal.
     let (objects, _) = collect_unwritten(stage, &base.stage, roots, &BTreeSet::new())?;

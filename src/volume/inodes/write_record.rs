@@ -44,6 +44,8 @@ struct WriteRecordState {
     is_overwritten: bool,
     /// Who gets the chunks of a growing file, and how many it has.
     reader: Option<(mpsc::Sender<Vec<PositionedChunk>>, usize)>,
+    /// A commit takes the file while it may still grow, so the file gets no reader any more.
+    has_partial_version: bool,
     /// When a pass last failed at a damaged chunk, unless one has succeeded since.
     damaged_at: Option<Instant>,
 }
@@ -212,11 +214,19 @@ impl WriteRecord {
     /// Returns the chunks that the passes will find, unless the file has had a pass.
     pub(crate) fn subscribe(&self) -> Option<HashedChunks> {
         let mut state = lock(&self.state);
-        state.known.chunks().is_empty().then(|| {
+        (state.known.chunks().is_empty() && !state.has_partial_version).then(|| {
             let (reader, hashed) = mpsc::channel(QUEUED_STEPS_MAX);
             state.reader = Some((reader, 0));
             hashed
         })
+    }
+
+    /// Ends the early upload before a commit takes a file that may still grow. The receiver would discard the chunks
+    /// behind that version.
+    pub(crate) fn note_partial_version(&self) {
+        let mut state = lock(&self.state);
+        state.has_partial_version = true;
+        state.reader = None;
     }
 
     /// Takes note that the file is not to be hashed behind its writer any more.

@@ -116,6 +116,7 @@ impl LargeFiles {
         file: &OverlayFile,
         limits: PassLimits<'_>,
     ) -> VolumeResult<Option<SpooledPass>> {
+        file.record.note_partial_version();
         let pass = &|source: PassSource<'_>| self.spool_pass(file, source, limits.absent);
         note_damage(file, WholeRead { file, limits, pass }.run())
     }
