@@ -105,7 +105,7 @@ fn one_folder_is_shared_and_commands_find_its_cell() {
     ann.run("echo later >trip/later; cellfs sync trip --timeout 90s");
     ann.run("cd trip; cellfs node forget bob --yes; echo last >last; cellfs sync");
     assert_eq!(bob.run("ls holiday | xargs"), "later plan reply up");
-    bob.run("cd holiday; soon 'cellfs node list | grep forgotten'");
+    bob.run("cd holiday; soon 'cellfs status 2>&1 | grep forgotten'");
     assert!(
         !bob.run("cellfs node leave --cell holiday --force")
             .contains("has ended")

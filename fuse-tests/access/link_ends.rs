@@ -81,7 +81,7 @@ fn a_save_on_another_node_keeps_a_link_and_any_other_removal_ends_it() {
     let mut links = Vec::new();
     for (number, _) in &scripts {
         let path = format!("{number}/d/f");
-        fs::create_dir_all(a.at(&format!("{number}/d"))).expect("created");
+        fs::create_dir_all(a.at(format!("{number}/d"))).expect("created");
         a.write(&path, "old\n");
         links.push(share(&a, &path, &["--name", &format!("l{number}")]));
     }
@@ -129,7 +129,7 @@ fn an_ended_link_stays_ended_whatever_another_node_did_meanwhile() {
     ];
     let mut links = Vec::new();
     for (number, target) in ["d/f", "d/f", "d/f", "d"].into_iter().enumerate() {
-        fs::create_dir_all(a.at(&format!("{number}/d"))).expect("created");
+        fs::create_dir_all(a.at(format!("{number}/d"))).expect("created");
         a.write(&format!("{number}/d/f"), "old\n");
         links.push(share(&a, &format!("{number}/{target}"), &[]));
     }

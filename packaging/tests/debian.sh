@@ -300,6 +300,8 @@ test_service_command() {
     quietly three 'systemctl reload cellfs'
 
     step 'after cellfs service disable, a boot starts no node'
+    # A running service keeps its unit.
+    quietly three 'cellfs node stop --cell trip && cellfs node stop --cell work'
     quietly three 'cellfs service disable && cellfs node stop --state /srv/other && cellfs service disable --state /srv/other'
     as_anna three 'cellfs service disable' >/dev/null
     expect '' on three 'find /etc/systemd -name "cellfs-*"'
