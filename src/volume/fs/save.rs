@@ -434,7 +434,12 @@ impl VolumeFs {
             };
             let i = table.inode(ino)?;
             let stored = !i.shown.blob.is_null() && self.volume.is_stored(&i.shown.blob)?;
-            let same = i.id() == id && i.shown.blob == vacated.file.shown.blob;
+            // A save over the backup makes a later version, even with the same bytes.
+            let content_dots =
+                |entry: &VisibleEntry| Vec::from_iter(entry.versions.iter().map(|v| v.content));
+            let same = i.id() == id
+                && i.shown.blob == vacated.file.shown.blob
+                && content_dots(&i.shown) == content_dots(&vacated.file.shown);
             if !is_plain(i) || table.is_dirty(i.ino) || i.writers > 0 || !stored || !same {
                 return Ok(None);
             }

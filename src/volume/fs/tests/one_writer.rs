@@ -290,6 +290,26 @@ fn a_new_file_can_take_the_name_that_an_open_file_has_left() {
 }
 
 #[test]
+fn a_backup_that_was_saved_over_with_the_same_bytes_is_not_continued() {
+    use FolderCall::{Close, Open, Rename};
+    use WriterStep::{BeginCommit, Call, EndCommit};
+
+    let steps = vec![
+        Call(Open(0, "f", OpenKind::Keep, 0o644)),
+        Call(Close(0)),
+        BeginCommit,
+        Call(Rename("f", "f_original")),
+        Call(Open(0, ".f.swp", OpenKind::Keep, 0o644)),
+        Call(Close(0)),
+        Call(Rename(".f.swp", "f_original")),
+        BeginCommit,
+        EndCommit,
+        Call(Open(0, "f", OpenKind::Keep, 0o644)),
+    ];
+    check_steps(steps, false, "a save over a backup");
+}
+
+#[test]
 fn a_kill_during_the_first_commit_of_a_file_keeps_its_next_save() {
     use FolderCall::{Close, Open, Unlink, Write};
     use WriterStep::{BeginCommit, Call, Kill};
