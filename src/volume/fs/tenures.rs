@@ -68,7 +68,8 @@ impl TenureJudge<'_> {
             .link_records
             .first()
             .or_else(|| shown.versions.first())?;
-        if named.location == PENDING_DOT {
+        // A running commit has given its dot to the inode, but is not in the view yet.
+        if named.location == PENDING_DOT || !table.view.contains(&[named.location]) {
             return table.tenures.find_continued(&key_of(at), named.id);
         }
         let record = table

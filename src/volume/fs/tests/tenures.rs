@@ -10,6 +10,7 @@ use cellfs_model::merge::link_target::{find_target, has_target};
 use testkit::SeededRng;
 
 use super::*;
+use crate::committing::demand::CommitDemand;
 use crate::fs::save::{SaveCandidate, is_backup_name, may_be_backup_name};
 
 const NAMES: [&str; 5] = ["f", "f", "f~", "f.tmp", "g"];
@@ -183,6 +184,12 @@ fn a_link_holds_through_saves_and_through_nothing_else() {
                 model.rename(name, other, thread);
             }
 
+            if rng.one_in(3) {
+                log += "a commit begins\n";
+                let begun =
+                    volume.run_on_worker(|worker| worker.begin_commit(CommitDemand::background()));
+                begun.unwrap().unwrap();
+            }
             if rng.one_in(40) {
                 log += "a kill\n";
                 volume = crash(&volume, &home, 1);
