@@ -359,6 +359,11 @@ impl PeerNetwork {
         all
     }
 
+    /// Returns whether [`Self::connected`] lists a member.
+    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
+        self.core.link(node).is_some() || self.core.demand.is_available(node)
+    }
+
     /// Returns the connected members for which a request must first make a link. Only a large cell has any.
     #[must_use]
     pub fn list_on_demand(&self) -> BTreeSet<NodeId> {

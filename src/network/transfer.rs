@@ -119,7 +119,7 @@ pub struct DownloadStatus {
     pub bytes_left: u64,
     /// Recent download rate, in content bytes per second.
     pub rate: u64,
-    /// Per peer: total bytes received, and recent bytes per second.
+    /// Per connected peer: total bytes received, and recent bytes per second.
     pub from: Vec<(NodeId, u64, u64)>,
     /// Reasons for stalled downloads.
     pub stuck: Vec<String>,
@@ -383,7 +383,12 @@ impl TransferService {
 
     /// Returns the current download progress.
     pub fn status(&self) -> DownloadStatus {
-        lock(&self.shared.status).clone()
+        let mut status = lock(&self.shared.status).clone();
+        // An idle coordinator has no ticks, and so does not see a peer go.
+        if let Some(peers) = self.shared.peers.get() {
+            status.from.retain(|(peer, ..)| peers.is_connected(*peer));
+        }
+        status
     }
 }
 

@@ -441,7 +441,12 @@ async fn file_downloads_from_several_partial_holders() {
     c.keep(head).await;
     c.fetch(head, 0..chunked_file.len, DEADLINE).await.unwrap();
     assert_eq!(asked(), before);
-    // The byte count includes peers that have disconnected.
+    // The byte count includes peers that have disconnected. The coordinator goes to rest after its last flush.
+    let is_flushed = || {
+        let unflushed = lock(&c.transfers.shared.unflushed);
+        unflushed.values().all(|chunks| chunks.since.is_none())
+    };
+    until("the flush", is_flushed).await;
     b.peers.shutdown().await;
     until("b has gone", || c.transfers.status().from.len() < 2).await;
     assert_eq!(c.transfers.status().bytes_done, chunked_file.len - here);
