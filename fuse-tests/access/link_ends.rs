@@ -168,6 +168,7 @@ fn a_push_or_an_upload_keeps_a_link_unless_it_deletes_the_file() {
         "deleted-by-backup",
         "push-deleted",
         "briefly-deleted",
+        "deleted-by-move",
         "deleted",
     ];
     let links = names.map(|name| {
@@ -185,6 +186,7 @@ fn a_push_or_an_upload_keeps_a_link_unless_it_deletes_the_file() {
     let script = format!(
         "git clone -q {url} {clone:?}; cd {clone:?}; git config user.name Ann; git config user.email ann@example.invalid
          printf new >pushed; git rm -q push-deleted; git commit -qam one; git push -q
+         git mv deleted-by-move moved; printf new >deleted-by-move; git add .; git commit -qm moved
          git rm -q briefly-deleted; git commit -qm gone
          printf new >briefly-deleted; printf new >push-deleted; git add .; git commit -qm two; git push -q"
     );

@@ -30,6 +30,7 @@ pub mod separate;
 pub mod similarity;
 pub mod trash;
 pub mod unrecorded;
+pub mod vacated_paths;
 pub mod view;
 pub mod visible;
 

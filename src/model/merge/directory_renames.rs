@@ -322,24 +322,7 @@ mod tests {
     use cellfs_storage::git::objects::MemoryStore;
 
     use super::*;
-
-    /// Stores a tree of words such as `dir/file=content`.
-    fn put_tree(objs: &MemoryStore, files: &[&str]) -> Oid {
-        let mut entries = Vec::new();
-        let mut dirs: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for file in files {
-            if let Some((dir, rest)) = file.split_once('/') {
-                dirs.entry(dir).or_default().push(rest);
-            } else if let Some((name, text)) = file.split_once('=') {
-                let blob = objs.put(ObjectKind::Blob, text.into()).unwrap();
-                entries.push(TreeEntry::new(git_tree::FILE, name, blob));
-            }
-        }
-        for (name, files) in dirs {
-            entries.push(TreeEntry::new(TREE, name, put_tree(objs, &files)));
-        }
-        git_tree::put(objs, entries).unwrap()
-    }
+    use crate::merge::tests::put_tree;
 
     fn describe(renames: &[DirectoryRename]) -> String {
         let words = renames

@@ -1,4 +1,4 @@
-//! Ends the links whose targets a push deletes in one commit, and replaces in a later one.
+//! Ends the links whose targets a push deletes or moves away, and replaces in the same commit or a later one.
 //!
 //! The import sees only the push's last tree, in which such a file looks edited. Threads: the volume's.
 
@@ -7,9 +7,10 @@ use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::link_target::list_records;
+use cellfs_model::merge::vacated_paths::is_vacated;
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::tenure::interrupt_tenure;
-use cellfs_model::record::{RecordResult, git_commit, git_tree};
+use cellfs_model::record::{RecordResult, git_commit};
 use cellfs_storage::git::objects::{MemoryStore, ObjectStore};
 
 use super::ReceiverSession;
@@ -39,7 +40,7 @@ impl ReceiverSession<'_> {
         };
         let mut changes = Vec::new();
         for id in self.store.graph(stage).range(&[commit], &known)? {
-            for path in take_deleted(stage, id, &mut paths)? {
+            for path in take_vacated(stage, id, &mut paths)? {
                 changes.extend(list_records(at, &path)?.into_iter().map(interrupt_tenure));
             }
         }
@@ -47,14 +48,14 @@ impl ReceiverSession<'_> {
     }
 }
 
-/// Takes those out of `paths` that a client's commit deletes.
-fn take_deleted(
+/// Takes those out of `paths` that a client's commit vacates.
+fn take_vacated(
     objects: &dyn ObjectStore,
     id: Oid,
     paths: &mut Vec<VolumePath>,
 ) -> RecordResult<Vec<VolumePath>> {
     let commit = git_commit::read(objects, &id)?;
-    // The records judge a commit of the folder. A merge deletes what one of its sides has deleted.
+    // The records judge a commit of the folder. A merge vacates what one of its sides has vacated.
     let ([parent], false) = (commit.parents.as_slice(), commit.is_by_node()) else {
         return Ok(Vec::new());
     };
@@ -63,17 +64,13 @@ fn take_deleted(
         return Ok(Vec::new());
     };
 
-    let mut deleted = Vec::new();
+    let mut vacated = Vec::new();
     for path in std::mem::take(paths) {
-        let has_path = |tree| {
-            let names = path.as_bytes().split(|byte| *byte == b'/');
-            git_tree::find_path(objects, tree, names).map(|found| found.is_some())
-        };
-        if !has_path(commit.tree)? && has_path(parent.tree)? {
-            deleted.push(path);
+        if is_vacated(objects, [parent.tree, commit.tree], path.as_bytes())? {
+            vacated.push(path);
         } else {
             paths.push(path);
         }
     }
-    Ok(deleted)
+    Ok(vacated)
 }
