@@ -204,6 +204,33 @@ fn no_way_through_a_trash_reveals_a_file_or_holds_back_an_ordinary_one() {
 
 #[needs::fuse]
 #[test]
+fn a_copy_out_of_the_trash_is_judged_like_a_move() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    sh(
+        node.dir(),
+        "mkdir -p app .Trash-0/files; echo .env >.gitignore; echo SECRET 1 >.env; echo SECRET 2 >app/.env; echo code >app/main",
+    );
+    let work = clone(&lab, &node, "work");
+    for step in [
+        "mv .env .Trash-0/files/.env.2; mv app .Trash-0/files",
+        "rm .gitignore",
+        "cp .Trash-0/files/.env.2 .env; cp -r .Trash-0/files/app .",
+        "rm -r .Trash-0",
+    ] {
+        sh(node.dir(), step);
+        pull(&node, &work);
+    }
+    assert!(find_warning(&node).contains("app/.env"));
+
+    sh(node.dir(), "echo .env >.gitignore");
+    pull(&node, &work);
+    assert!(work.join("app/main").exists());
+    assert!(!git(&work, &["log", "--all", "-p", "-m"]).contains("SECRET"));
+}
+
+#[needs::fuse]
+#[test]
 fn neither_a_save_nor_a_restore_reveals_a_file_whose_gitignore_is_missing() {
     let lab = TestCluster::new();
     let node = lab.first("a");

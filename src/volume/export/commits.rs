@@ -24,7 +24,7 @@ use cellfs_storage::git::repo::BareRepo;
 
 use super::index::{ExportIndex, ExportStatus, ExportedCommit};
 use super::orphans::OrphanSearches;
-use super::trash_moves::diff_trashes;
+use super::trash_moves::{TrashedItems, diff_trashes};
 use super::tree::{ExportFindings, ParentTree, TreeExport};
 use super::{KEEPS_TRAILER, REFRESH_MESSAGE, REPLACEMENT_MESSAGE, read_pointer};
 use crate::history::ancestry::RecordFinder;
@@ -249,15 +249,20 @@ impl CommitExporter {
         let is_pushed = |id: &Oid| self.exported(*id).status == ExportStatus::Pushed;
         let clone_base = Cell::new(input.commit.parents.iter().copied().find(is_pushed));
         let untrashed = OnceCell::new();
-        let leaves_trash = |blob: &Oid| {
-            if untrashed.get().is_none() {
-                let mut blobs = HashSet::new();
-                for tree in parents.iter().filter_map(|parent| parent.content) {
-                    blobs.extend(diff_trashes(objects, tree, input.commit.tree)?);
+        let leaves_trash = |path: &[u8], blob: Oid| {
+            let (moved, items) = match untrashed.get() {
+                Some(known) => known,
+                None => {
+                    let mut moved = HashSet::new();
+                    let mut items = TrashedItems::default();
+                    for tree in parents.iter().filter_map(|parent| parent.content) {
+                        moved.extend(diff_trashes(objects, tree, input.commit.tree)?);
+                        items.add(objects, tree)?;
+                    }
+                    untrashed.get_or_init(|| (moved, items))
                 }
-                untrashed.get_or_init(|| blobs);
-            }
-            Ok(untrashed.get().is_some_and(|blobs| blobs.contains(blob)))
+            };
+            Ok(moved.contains(&blob) || items.has_original(objects, path, blob)?)
         };
         let export = TreeExport {
             leaves_trash: &leaves_trash,

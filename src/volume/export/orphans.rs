@@ -20,7 +20,7 @@ use super::former_rules::{
 };
 use super::index::{ExportIndex, ExportStatus};
 use super::listing::IGNORE_FILE;
-use super::trash_moves::diff_trashes;
+use super::trash_moves::{TrashedItems, diff_trashes};
 use super::{HistoryExport, INDEX_FILE};
 use crate::VolumeResult;
 use crate::history::view::View;
@@ -121,14 +121,25 @@ impl FormerRuleSearch<'_> {
 
     /// Notes the files that come out of a trash between two trees.
     fn note_put_back(&mut self, old: Oid, new: Oid) -> RecordResult<()> {
-        let blobs = diff_trashes(self.objects, old, new)?;
-        for (directory, pending) in self.pending.iter().filter(|_| !blobs.is_empty()) {
+        let moved = diff_trashes(self.objects, old, new)?;
+        let mut items = TrashedItems::default();
+        items.add(self.objects, old)?;
+        if moved.is_empty() && items.is_empty() {
+            return Ok(());
+        }
+        for (directory, pending) in &self.pending {
             let before = DirectoryWithRules::read(self.objects, old, directory)?;
             let after = DirectoryWithRules::read(self.objects, new, directory)?;
-            let arrived = pending.iter().filter(|name| before.find(name).is_none());
-            let files = arrived.filter_map(|name| Some((name.clone(), after.find(name)?)));
             let put_back = self.put_back.entry(directory.clone()).or_default();
-            put_back.extend(files.filter(|(_, blob)| blobs.contains(blob)));
+            let arrived = pending.iter().filter(|name| before.find(name).is_none());
+            for (name, blob) in arrived.filter_map(|name| Some((name, after.find(name)?))) {
+                let path = [directory.as_slice(), std::slice::from_ref(name)].concat();
+                if moved.contains(&blob)
+                    || items.has_original(self.objects, &path.join(&b'/'), blob)?
+                {
+                    put_back.insert(name.clone(), blob);
+                }
+            }
         }
         self.put_back.retain(|_, names| !names.is_empty());
         Ok(())

@@ -1,12 +1,12 @@
-//! Recognizes trashes, and finds the content that a commit moves into or out of one.
+//! Recognizes trashes, and finds the content that a commit moves into or out of one, or copies from one.
 //!
-//! Pure, and visits changed directories only. Exported ids depend on the result.
+//! Pure, and visits only changed directories and the top of a trash. Exported ids depend on the result.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use cellfs_base::id::Oid;
 use cellfs_model::merge::trash::{INFO_SUFFIX, is_trash};
-use cellfs_model::record::RecordResult;
+use cellfs_model::record::{RecordResult, git_tree};
 use cellfs_storage::git::objects::ObjectStore;
 
 use super::listing::{self, TreeListing};
@@ -19,6 +19,8 @@ const OTHER_NAMES: [&[u8]; 5] = [
     b"$RECYCLE.BIN",
     b".stversions",
 ];
+/// The directory in which each user can have a trash.
+const SHARED_TRASH: &[u8] = b".Trash";
 /// The name of a user's own trash, which lies wherever `XDG_DATA_HOME` says.
 const HOME_TRASH: &[u8] = b"Trash";
 
@@ -71,4 +73,58 @@ pub(super) fn diff_trashes(
         }
     }
     Ok(blobs)
+}
+
+/// The items in the trashes that desktops keep at the top of a tree.
+#[derive(Default)]
+pub(super) struct TrashedItems {
+    files: HashSet<Oid>,
+    directories: HashMap<Vec<u8>, Vec<Oid>>,
+}
+
+impl TrashedItems {
+    /// Adds the items of a tree.
+    pub(super) fn add(&mut self, objects: &dyn ObjectStore, root: Oid) -> RecordResult<()> {
+        let top = listing::read(objects, Some(root))?;
+        let shared = listing::read(objects, listing::subtree(&top, SHARED_TRASH))?;
+        for (parent, entries) in [(&b""[..], top), (SHARED_TRASH, shared)] {
+            for name in entries.keys().filter(|name| is_trash(name, parent)) {
+                let trash = listing::read(objects, listing::subtree(&entries, name))?;
+                for (name, item) in listing::read(objects, listing::subtree(&trash, b"files"))? {
+                    if item.is_tree() {
+                        self.directories.entry(name).or_default().push(item.id);
+                    } else {
+                        self.files.insert(item.id);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.directories.is_empty()
+    }
+
+    /// Returns whether a file is a copy of a trashed file, or is part of a copy of a trashed directory that has kept its name.
+    pub(super) fn has_original(
+        &self,
+        objects: &dyn ObjectStore,
+        path: &[u8],
+        blob: Oid,
+    ) -> RecordResult<bool> {
+        if blob.is_empty_blob() {
+            return Ok(false);
+        }
+        let mut names = path.split(|byte| *byte == b'/');
+        while let Some(name) = names.next() {
+            for tree in self.directories.get(name).into_iter().flatten() {
+                let original = git_tree::find_path(objects, *tree, names.clone())?;
+                if original.is_some_and(|(_, id)| id == blob) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(self.files.contains(&blob))
+    }
 }

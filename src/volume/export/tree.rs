@@ -45,8 +45,8 @@ pub(super) struct TreeExport<'a> {
     pub(super) guards_misread_rules: bool,
     /// Whether version 3 of the export applies: a trash counts as ignored, and a hidden file without a pattern stays hidden through a save.
     pub(super) has_third_rules: bool,
-    /// Whether the commit takes a blob out of a trash.
-    pub(super) leaves_trash: &'a dyn Fn(&Oid) -> RecordResult<bool>,
+    /// Whether the commit moves or copies a blob out of a trash to a path.
+    pub(super) leaves_trash: &'a dyn Fn(&[u8], Oid) -> RecordResult<bool>,
     pub(super) is_pointer: &'a dyn Fn(&Oid) -> RecordResult<bool>,
     /// Whether the record at a path is a large file; `None` if the commit has no records.
     pub(super) is_large: &'a dyn Fn(&[u8]) -> RecordResult<Option<bool>>,
@@ -312,7 +312,9 @@ impl TreeExport<'_> {
             || list_save_partners(name).any(|other| parents().any(|p| p.hides_unnamed(&other)));
         if self.has_third_rules
             && !stays_hidden
-            && (frame.was_hidden_whole || has_hidden_partner() || (self.leaves_trash)(&entry.id)?)
+            && (frame.was_hidden_whole
+                || has_hidden_partner()
+                || (self.leaves_trash)(&frame.rules.path(name), entry.id)?)
         {
             findings.needs_refresh = true;
             return Ok(true);
