@@ -12,6 +12,8 @@ fn a_directory_comes_back_with_its_volume_and_its_options() {
     let lab = TestCluster::new();
     let [machine] = BareMachine::start_all(&lab, ["desktop"]);
     machine.refuse("cellfs mount", "no folder has been mounted yet");
+    machine.run("cellfs mount Lost --state state; cellfs node stop --state state; rmdir Lost");
+    machine.refuse("cellfs mount --state state", "no folder could be mounted");
     let first = machine.run_on_terminal("cellfs mount Documents", "");
     assert_contains(&first.text, &["which shows the volume cell"]);
     assert_eq!(machine.run("cellfs node tickets"), "no tickets");
@@ -67,6 +69,7 @@ fn a_further_directory_is_mixed_with_another_only_on_request() {
     desktop.run("cellfs mount Documents --adopt --listen 127.0.0.1:3901");
     let both = "`cellfs mount ~/Music --adopt --volume Music --state /var/lib/cellfs`; to mix them";
     desktop.refuse("cellfs mount Music --adopt", both);
+    desktop.refuse("CELLFS_VOLUME=cell cellfs mount Music --adopt", both);
     desktop.run("cellfs mount Music");
     desktop.refuse("cellfs mount Music --adopt", "cellfs umount ~/Music");
     desktop.run("cellfs umount Music; cellfs mount Music --adopt --volume Music");

@@ -73,6 +73,13 @@ pub(super) struct ProcessContext<'a> {
     pub(super) caller: CommandCaller,
 }
 
+impl ProcessContext<'_> {
+    /// Returns whether the command line itself has an argument.
+    fn is_typed(self, id: &str) -> bool {
+        self.matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine)
+    }
+}
+
 /// Who runs a command. Only a user gets the result of a start, which has a ticket and a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CommandCaller {
@@ -130,7 +137,7 @@ fn plan_and_start(
     // These processes repeat a command line that has the results of a plan already.
     let is_planned = args.detached || takes_over() || std::env::var_os(CHECKS_SETTINGS).is_some();
     if !is_planned && !mount_point::is_remount(mount) {
-        plan.settle(&mut args, dir.clone(), mount, process.caller)?;
+        plan.settle(&mut args, dir.clone(), mount, process)?;
     }
 
     let mut words = process.args.to_vec();

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use cellfs_base::config::ConfigLayer;
 use cellfs_control::failure::CommandResult;
 
-use super::{CommandCaller, node_plan, volume_plan};
+use super::{CommandCaller, ProcessContext, node_plan, volume_plan};
 use crate::cli::adopt::AdoptionTerms;
 use crate::cli::cells::{hints, new_cell};
 use crate::cli::configuration::{NodeArgs, to_usage_error};
@@ -31,8 +31,9 @@ impl StartPlan {
         args: &mut NodeArgs,
         dir: Option<PathBuf>,
         mount: &[String],
-        caller: CommandCaller,
+        process: ProcessContext<'_>,
     ) -> CommandResult<()> {
+        let caller = process.caller;
         let resolved = ConfigLayer::default().options(dir.clone());
         let folder = resolved.map_err(to_usage_error)?.dir;
         let folder = folder.as_deref().map(mount_point::canonical_mount_point);
@@ -54,16 +55,19 @@ impl StartPlan {
         let Some(folder) = folder else {
             return Ok(());
         };
-        if args.read_sources(mount)?.volume.is_some() {
+        if process.is_typed("volume") {
             self.adoption.volume =
                 Some(options.volume).filter(|_| caller != CommandCaller::Remount);
             return Ok(());
         }
 
-        let planned = volume_plan::plan_volume(&folder, &options, self.adoption.wish)?;
+        // A variable or a file chooses the volume too, but does not permit mixing this directory with another.
+        let is_preset = args.read_sources(mount)?.volume.is_some();
+        let preset = is_preset.then(|| options.volume.clone());
+        let planned = volume_plan::plan_volume(&folder, &options, preset, self.adoption.wish)?;
         self.adoption.wish = planned.wish;
         self.asks_for_volume =
-            planned.is_first_folder && caller == CommandCaller::User && can_ask();
+            planned.is_first_folder && !is_preset && caller == CommandCaller::User && can_ask();
         if let Some(volume) = planned.volume {
             if volume != options.volume {
                 self.flags.push(format!("--volume={volume}").into());

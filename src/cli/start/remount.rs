@@ -10,7 +10,6 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::lock::StateLock;
 use cellfs_services::members::standing::NodeStanding;
 use clap::ArgMatches;
-use clap::parser::ValueSource;
 
 use super::{CommandCaller, ProcessContext};
 use crate::cli::cells::{LocalCell, folders, hints};
@@ -34,17 +33,10 @@ const FOLDER_ARGUMENTS: [&str; 9] = [
     "new_identity",
 ];
 
-fn is_typed(matches: &ArgMatches, id: &str) -> bool {
-    matches.value_source(id) == Some(ValueSource::CommandLine)
-}
-
 pub(super) fn mount_all(args: &NodeArgs, process: ProcessContext<'_>) -> CommandResult<()> {
     let needs_dir =
         |what: &str| CommandError::usage(what).hint("name a directory, as in: cellfs mount ~/cell");
-    if let Some(id) = FOLDER_ARGUMENTS
-        .iter()
-        .find(|id| is_typed(process.matches, id))
-    {
+    if let Some(id) = FOLDER_ARGUMENTS.iter().find(|id| process.is_typed(id)) {
         return Err(needs_dir(&format!(
             "--{} needs a directory",
             id.replace('_', "-")
@@ -70,6 +62,18 @@ pub(super) fn mount_all(args: &NodeArgs, process: ProcessContext<'_>) -> Command
         return Err(needs_dir("no folder has been mounted yet"));
     }
 
+    wanted.retain(|(state, _, folder)| {
+        let reason = explain_absence(state, folder.dir());
+        let shown = quoted(folder.dir());
+        reason
+            .inspect(|reason| print_note(format!("{shown} {reason}.")))
+            .is_none()
+    });
+    if wanted.is_empty() {
+        return Err(CommandError::failed("no folder could be mounted")
+            .hint("name a directory, as in: cellfs mount ~/cell"));
+    }
+
     let mut failures = Vec::new();
     for (state, cell, folder) in &wanted {
         let outcome = mount_again(state, cell.as_deref(), folder, process);
@@ -83,6 +87,21 @@ pub(super) fn mount_all(args: &NodeArgs, process: ProcessContext<'_>) -> Command
     crate::cli::fail_with_last(failures)
 }
 
+/// Says why a folder does not come back, if it does not.
+fn explain_absence(state: &Path, dir: &Path) -> Option<&'static str> {
+    if is_cellfs_mount(dir) && !is_dead(dir) {
+        return None;
+    }
+    if !is_cellfs_mount(dir) && !dir.exists() {
+        return Some("does not exist any more, and is left out");
+    }
+    match NodeStanding::read(state) {
+        NodeStanding::InCell(membership) if membership.is_member => None,
+        NodeStanding::Unreadable => None,
+        _ => Some("is left out, because its node is in no cell any more"),
+    }
+}
+
 fn mount_again(
     state: &Path,
     cell: Option<&str>,
@@ -93,20 +112,6 @@ fn mount_again(
     let shown = quoted(dir);
     if is_cellfs_mount(dir) && !is_dead(dir) {
         return print_line(format!("{shown} is mounted already."));
-    }
-    if !is_cellfs_mount(dir) && !dir.exists() {
-        print_note(format!("{shown} does not exist any more, and is left out."));
-        return Ok(());
-    }
-    match NodeStanding::read(state) {
-        NodeStanding::InCell(membership) if membership.is_member => {}
-        NodeStanding::Unreadable => {}
-        _ => {
-            print_note(format!(
-                "{shown} is left out, because its node is in no cell any more."
-            ));
-            return Ok(());
-        }
     }
 
     let mut words = Vec::from_iter(["cellfs", "mount"].map(OsString::from));

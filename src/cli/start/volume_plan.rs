@@ -34,17 +34,18 @@ pub(super) struct VolumePlan {
     pub(super) is_first_folder: bool,
 }
 
-/// Plans the folder on the canonical path `dir`.
+/// Plans the folder on the canonical path `dir`. `preset` is the volume that a variable or a file names.
 pub(super) fn plan_volume(
     dir: &Path,
     options: &NodeOptions,
+    preset: Option<VolumeName>,
     wish: AdoptionWish,
 ) -> CommandResult<VolumePlan> {
     let known = folders::read_known(&options.state)?;
     let is_new = folders::is_made_anew(dir)?;
     let own = known.iter().find(|folder| folder.dir() == dir && !is_new);
     let mut plan = VolumePlan {
-        volume: own.map(|folder| folder.volume.clone()),
+        volume: preset.or_else(|| own.map(|folder| folder.volume.clone())),
         is_named: false,
         wish,
         is_first_folder: known.is_empty(),

@@ -158,7 +158,8 @@ impl MemberService {
     fn describe_new_start(&self) -> String {
         let cell = self.options.state.join("cell");
         format!(
-            "correct the secret, and remove {} if it exists; the files are kept",
+            "correct the secret, and remove {} if it exists; the files are kept, and that cell then gets all of them with \
+             their history. To keep them apart, start a further node with --state",
             cell.display()
         )
     }
