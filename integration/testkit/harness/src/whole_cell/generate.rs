@@ -95,6 +95,9 @@ pub const MOTIFS: &[&str] = &[
     // Saves meet concurrent edits, and their history is used.
     "write A F ?; write A E ?; settle; cut-off C; save A F ? removal; save B E ? backup; write C F ?; write C E ?;
      | kill A; settle; purge B F before | purge A E ? | restore B E file first",
+    // The end of a link meets concurrent changes and kills.
+    "write A F ?; write A E small; settle; cut-off C; save C F ? ? | write C F ? |; delete-shared A F settled;
+     | kill B; delete-shared B E ?",
     // Pushes change the folder, and the node that took them is lost.
     "push-change A D edit; push-change A D move; push A G large; | add A large ?; spread;
      forget B A | force-leave A; settle; | purge B D ?",

@@ -60,6 +60,7 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("gateways", "push", &[Running, FILE, SIZE], files::push),
     kind("gateways", "push-change", &[Running, Word(&["a", "b"]), Word(&["edit", "move"])], pushes::push_change),
     kind("gateways", "share", &[Running, FILE], links::share_and_revoke),
+    kind("gateways", "delete-shared", &[Running, FILE, Word(&["settled", "at-once"])], links::delete_shared),
     kind("gateways", "sftp", &[Running, FILE, SIZE], containers::upload),
     kind("gateways", "sftp-resume", &[Running, FILE, SIZE], containers::resume_upload),
     kind("gateways", "check-out", &[Running], containers::check_out),
