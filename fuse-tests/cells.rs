@@ -17,16 +17,21 @@ fn keep_diary(machine: &BareMachine, port: u16) {
     ));
 }
 
+/// Gives a machine the named cell `trip`, with a file in `~/trip`.
+fn plan_trip(machine: &BareMachine) {
+    let said = machine.run("cellfs mount trip --cell trip; echo plan >trip/plan");
+    assert!(
+        said.contains("Making the cell trip") && !said.contains("--join"),
+        "{said}"
+    );
+}
+
 /// Starts Ann's machine with a private and a shared cell, and Bob's with a private one.
 fn start_two_people(lab: &TestCluster) -> [BareMachine; 2] {
     let [ann, bob] = BareMachine::start_all(lab, ["ann", "bob"]);
     keep_diary(&ann, 3901);
     keep_diary(&bob, 3902);
-    let said = ann.run("cellfs mount trip --cell trip; echo plan >trip/plan");
-    assert!(
-        said.contains("Making the cell trip") && !said.contains("--join"),
-        "{said}"
-    );
+    plan_trip(&ann);
     [ann, bob]
 }
 

@@ -12,13 +12,14 @@ use harness::TestCluster;
 use testkit::SeededRng;
 
 use self::audiences::{FolderAudiences, Markers};
-use self::steps::{FileStep, draw_file_step, list_paths};
+use self::steps::{DIRECTORIES, FileStep, draw_file_step, list_paths};
 use super::machine::BareMachine;
-use super::start_two_people;
+use super::{keep_diary, plan_trip};
 
 const STEPS: usize = 30;
 /// Ann's private folder and the shared one. Each has links, a read token, a clone and a mirror.
 const FOLDERS: [&str; 2] = ["private", "trip"];
+const SECRET: &str = "the-secret-of-the-private-cell-of-ann";
 
 /// Prints every marker in the repositories below a directory.
 const FUNCTIONS: &str = r#"
@@ -32,11 +33,18 @@ markers_in() {
 struct ExposureTrial {
     ann: BareMachine,
     bob: BareMachine,
+    /// A machine that has left Ann's private cell before the first marker, and still has that cell's secret.
+    sold: BareMachine,
     rng: SeededRng,
     folders: [FolderAudiences; 2],
     markers_made: usize,
     /// The steps so far, for the message of a failure.
     log: String,
+}
+
+/// Returns the command that the sold machine runs at each boot.
+fn format_boot() -> String {
+    format!("cellfs mount private --listen 127.0.0.1:3903 --secret {SECRET} --join 127.0.0.1:3901")
 }
 
 fn find_markers(text: &str) -> Markers {
@@ -48,7 +56,17 @@ fn find_markers(text: &str) -> Markers {
 
 impl ExposureTrial {
     fn start(lab: &TestCluster, seed: u64) -> Self {
-        let [ann, bob] = start_two_people(lab);
+        let [ann, bob, sold] = BareMachine::start_all(lab, ["ann", "bob", "sold"]);
+        ann.run(&format!(
+            "cellfs mount private --listen 127.0.0.1:3901 --secret {SECRET}; touch private/early"
+        ));
+        sold.run(&format!(
+            "{}; soon 'test -e private/early'; cellfs node leave; cellfs node stop || true",
+            format_boot()
+        ));
+        ann.run("rm private/early");
+        keep_diary(&bob, 3902);
+        plan_trip(&ann);
         bob.run("echo MARK-bob >private/diary");
         // An invitation from inside the folder, and a ticket that its receiver simply pastes.
         let ticket = ann.run("cd trip; cellfs invite 2>/dev/null");
@@ -66,6 +84,7 @@ impl ExposureTrial {
         Self {
             ann,
             bob,
+            sold,
             rng: SeededRng::new(seed),
             folders: Default::default(),
             markers_made: 0,
@@ -112,6 +131,7 @@ impl ExposureTrial {
             1 => self.use_commands(),
             2 => self.copy_to_shared_folder(),
             3..=6 => self.share(index),
+            7 if self.rng.one_in(2) => self.boot_sold_machine(),
             _ => {
                 self.markers_made += 1;
                 let marker = format!("MARK-{}", self.markers_made);
@@ -136,8 +156,13 @@ impl ExposureTrial {
             &format!("cd {folder}; {script}\ncellfs sync --level all --timeout 90s"),
         );
         let listing = self.look(&format!(
-            "cd {folder}; find . -type f -not -path '*/.git/*' -exec grep -H '' {{}} +"
+            "cd {folder}; find . -type f -not -path '*/.git/*' -not -path '*/.bare/HEAD' -not -path '*/.bare/config' -exec grep -H '' {{}} +"
         ));
+        assert!(
+            !listing.contains("MARK-bob"),
+            "{}Ann has Bob's file",
+            self.log
+        );
         let files = listing
             .lines()
             .filter_map(|line| line.strip_prefix("./")?.split_once(':'));
@@ -161,11 +186,19 @@ impl ExposureTrial {
         let Some(target) = self.rng.pick(&self.folders[index].list_shareable()) else {
             return;
         };
+        let mut terms = vec!["", "", "", "", "--password <<<unknown"];
+        if DIRECTORIES.contains(&target.as_str()) {
+            terms.push("--upload 1M --upload-only");
+        }
+        let terms = self.rng.one_of(&terms);
         let url = self.run(
             false,
-            &format!("cellfs share {}/{target} 2>/dev/null", FOLDERS[index]),
+            &format!(
+                "cellfs share {}/{target} {terms} 2>/dev/null",
+                FOLDERS[index]
+            ),
         );
-        self.folders[index].add_link(url, target);
+        self.folders[index].add_link(url, target, !terms.is_empty());
     }
 
     fn restart(&mut self) {
@@ -178,6 +211,19 @@ impl ExposureTrial {
         self.run(
             is_bob,
             &format!("{script}; cellfs sync trip --level all --timeout 90s"),
+        );
+    }
+
+    fn boot_sold_machine(&mut self) {
+        self.log += "sold: boots\n";
+        let boot = format_boot();
+        let result = self.sold.try_run(&format!(
+            "{FUNCTIONS}if {boot}; then soon 'markers_in /var/lib | grep -q .'; fi; markers_in /var/lib"
+        ));
+        self.assert_within(
+            &find_markers(&result.text),
+            &Markers::new(),
+            "the sold machine",
         );
     }
 
@@ -258,17 +304,17 @@ impl ExposureTrial {
     /// Reads all that each person's machine stores.
     fn check_machines(&mut self) {
         let script = "cellfs node stop; cellfs node stop --cell trip; markers_in /var/lib; grep -rahoE 'MARK-[a-z0-9]+$' /var/lib || true";
-        let at_bob = find_markers(&self.run(true, script));
-        let mut allowed = self.folders[1].all_versions().clone();
-        allowed.insert("MARK-bob".to_owned());
-        self.assert_within(&allowed, &at_bob, "the model, but not Bob's machine,");
-        self.assert_within(&at_bob, &allowed, "Bob's machine");
         let at_ann = find_markers(&self.run(false, script));
         assert!(
             !at_ann.contains("MARK-bob"),
             "{}Ann has Bob's file",
             self.log
         );
+        let at_bob = find_markers(&self.run(true, script));
+        let mut allowed = self.folders[1].all_versions().clone();
+        allowed.insert("MARK-bob".to_owned());
+        self.assert_within(&allowed, &at_bob, "the model, but not Bob's machine,");
+        self.assert_within(&at_bob, &allowed, "Bob's machine");
     }
 }
 

@@ -5,17 +5,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::steps::{DIRECTORIES, FileStep, SECRET_NAME, TRASH, list_paths};
+use super::steps::{DIRECTORIES, FileStep, PAST_FILES, SECRET_NAME, TRASH, list_paths};
 
 pub(super) type Markers = BTreeSet<String>;
 
 pub(super) struct ModelLink {
     url: String,
+    /// Whether the link takes only uploads, or has a password that the guest lacks.
+    shows_nothing: bool,
     pub(super) target: String,
     has_ended: bool,
 }
 
 impl ModelLink {
+    fn covers(&self, path: &str) -> bool {
+        !self.has_ended && !self.shows_nothing && is_at_or_below(path, &self.target)
+    }
+
     /// Lists the addresses under which a guest could find a file.
     pub(super) fn list_urls(&self) -> Vec<String> {
         if !DIRECTORIES.contains(&self.target.as_str()) {
@@ -28,7 +34,9 @@ impl ModelLink {
                 path.strip_prefix(&format!("{}/", self.target))?
             ))
         };
-        list_paths().into_iter().filter_map(below).collect()
+        let mut urls = Vec::from_iter(list_paths().into_iter().filter_map(below));
+        urls.extend(PAST_FILES.map(|file| format!("{}{file}", self.url)));
+        urls
     }
 }
 
@@ -73,14 +81,14 @@ impl FolderAudiences {
         };
         let hidden = files
             .keys()
-            .filter(|path| path.starts_with(TRASH) || is_hidden(path));
+            .filter(|path| path.contains(TRASH) || is_hidden(path));
         self.hidden = hidden.cloned().collect();
         for (path, text) in files.iter().filter(|(_, text)| text.starts_with("MARK-")) {
             self.all_versions.insert(text.clone());
             if !self.hidden.contains(path) {
                 self.published.insert(text.clone());
                 self.hidden_at.remove(text);
-            } else if !path.starts_with(TRASH) {
+            } else if !path.contains(TRASH) {
                 self.hidden_at.insert(text.clone(), path.clone());
             }
         }
@@ -98,9 +106,10 @@ impl FolderAudiences {
         !path.ends_with(SECRET_NAME) && !may_wait
     }
 
-    pub(super) fn add_link(&mut self, url: String, target: String) {
+    pub(super) fn add_link(&mut self, url: String, target: String, shows_nothing: bool) {
         self.links.push(ModelLink {
             url,
+            shows_nothing,
             target,
             has_ended: false,
         });
@@ -154,15 +163,11 @@ impl FolderAudiences {
     }
 
     pub(super) fn may_show(&self, link: &ModelLink) -> Markers {
-        self.select(|path| {
-            !link.has_ended && is_at_or_below(path, &link.target) && !self.hidden.contains(path)
-        })
+        self.select(|path| link.covers(path) && !self.hidden.contains(path))
     }
 
     pub(super) fn must_show(&self, link: &ModelLink) -> Markers {
-        self.select(|path| {
-            !link.has_ended && is_at_or_below(path, &link.target) && self.is_certain(path)
-        })
+        self.select(|path| link.covers(path) && self.is_certain(path))
     }
 
     pub(super) fn must_publish(&self) -> Markers {

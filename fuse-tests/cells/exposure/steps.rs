@@ -8,6 +8,8 @@ pub(super) const DIRECTORIES: [&str; 3] = ["a", "b", "c"];
 /// The name that a `.gitignore` of the test can have as its pattern.
 pub(super) const SECRET_NAME: &str = ".env";
 pub(super) const TRASH: &str = ".Trash-0";
+/// Files of a trash and of a repository, which a project has from its beginning and no link shows.
+pub(super) const PAST_FILES: [&str; 2] = [".Trash-0/files/letter", ".bare/description"];
 /// The file `main` goes only with its directory.
 const NAMES: [&str; 3] = ["main", "doc", SECRET_NAME];
 const GIT: &str = "git -c user.name=Ann -c user.email=ann@example.invalid";
@@ -43,10 +45,12 @@ pub(super) fn list_paths() -> Vec<String> {
 /// Makes two projects with a secret. The first is a repository, whose branch `old` is from before its `.gitignore`.
 pub(super) fn begin_folder(number: usize) -> FileStep {
     FileStep::keeping(format!(
-        "for dir in a b; do mkdir $dir; echo MARK-main{number}$dir >$dir/main; done
+        "for dir in a b; do mkdir $dir; for name in main doc; do echo MARK-first{number}$dir$name >$dir/$name; done; done
         git init -q -b new a; {GIT} -C a commit -q --allow-empty -m first; git -C a branch old
         for dir in a b; do echo {SECRET_NAME} >$dir/.gitignore; done
         git -C a add .gitignore; {GIT} -C a commit -q -m rules; cellfs sync
+        mkdir -p b/{TRASH}/files; echo MARK-letter{number} >b/{TRASH}/files/letter
+        git init -q --bare --template= b/.bare; echo MARK-repository{number} >b/.bare/description
         for dir in a b; do echo MARK-secret{number}$dir >$dir/{SECRET_NAME}; done"
     ))
 }
@@ -62,6 +66,25 @@ fn draw_save(rng: &mut SeededRng, path: &str, marker: &str) -> String {
             "os.rename(f, f + \"~\"); {write}; os.remove(f + \"~\")"
         )),
     ])
+}
+
+/// Draws a push that edits a shared file, or moves it away and gives its name to another.
+fn draw_push(rng: &mut SeededRng, folder: &FolderAudiences, marker: &str) -> Option<FileStep> {
+    let mut files = folder.list_shareable();
+    files.retain(|path| {
+        path.ends_with(NAMES[1]) && folder.links().iter().any(|link| link.target == *path)
+    });
+    let path = rng.pick(&files)?;
+    let aside = format!("{path}-{}", marker.to_lowercase());
+    let (change, removed) = rng.one_of(&[
+        (":".to_owned(), vec![]),
+        (format!("mv {path} {aside}"), vec![path.as_str()]),
+    ]);
+    let script = format!(
+        r#"work=$(mktemp -d ~/work.XXXXXX); git clone -q "$(cellfs volume url --write)" $work
+        (cd $work; {change}; echo {marker} >{path}; git add -A; {GIT} commit -q -m change; git push -q)"#
+    );
+    Some(FileStep::removing(script, &removed))
 }
 
 /// Draws a step that the folder permits. `marker` is the content of a new version.
@@ -93,7 +116,7 @@ fn try_draw(rng: &mut SeededRng, folder: &FolderAudiences, marker: &str) -> Opti
         let item = format!("{}@{}", entry.replace('/', "+"), marker.to_lowercase());
         format!("mkdir -p {items}; mv {entry} {items}/{item}")
     };
-    Some(match rng.below(18) {
+    Some(match rng.below(21) {
         0..=2 if !exists => FileStep::keeping(format!("echo {marker} >{path}")),
         0..=2 => FileStep::keeping(draw_save(rng, &path, marker)),
         3 => FileStep::keeping(draw_save(rng, &format!("{dir}/main"), marker)),
@@ -118,10 +141,15 @@ fn try_draw(rng: &mut SeededRng, folder: &FolderAudiences, marker: &str) -> Opti
             {
                 return None;
             }
+            let command = if above.is_some() && rng.one_in(3) {
+                "cp"
+            } else {
+                "mv"
+            };
             let place = if is_moved { path } else { origin };
             FileStep {
                 put_back: Some(place.clone()),
-                ..FileStep::keeping(format!("mv {items}/{item} {place}"))
+                ..FileStep::keeping(format!("{command} {items}/{item} {place}"))
             }
         }
         // There may be nothing to restore.
@@ -139,6 +167,20 @@ fn try_draw(rng: &mut SeededRng, folder: &FolderAudiences, marker: &str) -> Opti
             FileStep::keeping(format!(
                 "if [ -d {dir}/.git ]; then git -C {dir} checkout -qf {branch}; fi"
             ))
+        }
+        18 | 19 => return draw_push(rng, folder, marker),
+        20 if folder.has(&format!("{dir}/{SECRET_NAME}")) => {
+            let secret = format!("{dir}/{SECRET_NAME}");
+            let item = format!("{items}/{dir}+{SECRET_NAME}@{}", marker.to_lowercase());
+            let script = format!(
+                "{}; cellfs sync; rm -f {dir}/.gitignore; cellfs sync; {} {item} {secret}",
+                trash(&secret),
+                rng.one_of(&["mv", "cp"])
+            );
+            FileStep {
+                put_back: Some(secret.clone()),
+                ..FileStep::removing(script, &[&secret])
+            }
         }
         _ => return None,
     })
