@@ -445,7 +445,8 @@ impl<'a> OpenFile<'a> {
             size: Some(len),
             ..SetAttr::default()
         };
-        if fs.getattr(self.ino)?.size != len {
+        // In an ordered directory, the size may be out of date until this node has the lease.
+        if fs.is_ordered(self.ino) || fs.getattr(self.ino)?.size != len {
             self.user.change(self.ino, || fs.setattr(self.ino, size))?;
         }
         Ok(())
