@@ -31,6 +31,7 @@ fn wait_until_busy(node: &RunningNode, name: &str) {
 
 fn open_for_writing(node: &RunningNode, name: &str) -> File {
     File::options()
+        .read(true)
         .write(true)
         .open(node.at(name))
         .expect("opened")
@@ -47,9 +48,14 @@ fn make_endless(node: &RunningNode, name: &str) -> BusyWriter {
 
 /// Creates a busy file that has no version.
 fn create_endless(node: &RunningNode, name: &str) -> BusyWriter {
-    // A close before the writer's first store would leave the file at rest, and the node would read all of it.
-    let file = File::create_new(node.at(name)).expect("created");
-    file.set_len(ENDLESS_BYTES).expect("sparse");
+    // A file gets passthrough only after the descriptor that has created it is closed. The kernel tells the node later.
+    let created = File::create_new(node.at(name)).expect("created");
+    created.set_len(ENDLESS_BYTES).expect("sparse");
+    drop(created);
+    node.status();
+
+    // Python starts slowly, and the node would meanwhile read all of a file that nobody has open.
+    let file = open_for_writing(node, name);
     let writer = BusyWriter::start("store", &node.at(name));
     let has_begun = || {
         let mut first = [0];
@@ -134,11 +140,7 @@ fn uncommitted_files_that_a_purge_could_not_list_hold_it() {
     write_image(&node, "huge", SIZES[0]);
     let writer = create_endless(&node, "vm/new.img");
     // The copy waits for a file that is too large for a commit.
-    let huge = File::options()
-        .read(true)
-        .write(true)
-        .open(node.at("huge"))
-        .expect("opened");
+    let huge = open_for_writing(&node, "huge");
     huge.write_all_at(b"end", 8 << 40).expect("written");
     huge.sync_all().expect("synced");
     fs::rename(node.at("huge"), node.at("moved")).expect("renamed");
