@@ -2,7 +2,7 @@
 
 use testkit::SeededRng;
 
-use super::audiences::FolderAudiences;
+use super::audiences::{FolderAudiences, ModelLink};
 
 pub(super) const DIRECTORIES: [&str; 3] = ["a", "b", "c"];
 /// The name that a `.gitignore` of the test can have as its pattern.
@@ -68,6 +68,16 @@ fn draw_save(rng: &mut SeededRng, path: &str, marker: &str) -> String {
     ])
 }
 
+/// Returns what must come before a move to a free path. Within 10 s of the removal, the manual lets that complete a save.
+fn outlast_save(folder: &FolderAudiences, path: &str) -> &'static str {
+    let was_shared_file = |link: &ModelLink| link.target == path && path.contains('/');
+    if folder.links().iter().any(was_shared_file) {
+        "sleep 11; "
+    } else {
+        ""
+    }
+}
+
 /// Draws a push that edits a shared file, or moves it away and gives its name to another.
 fn draw_push(rng: &mut SeededRng, folder: &FolderAudiences, marker: &str) -> Option<FileStep> {
     let mut files = folder.list_shareable();
@@ -123,7 +133,8 @@ fn try_draw(rng: &mut SeededRng, folder: &FolderAudiences, marker: &str) -> Opti
         4 if exists => FileStep::removing(format!("rm {path}"), &[&path]),
         5 if exists => FileStep::removing(format!("rm {path}; echo {marker} >{path}"), &[&path]),
         6 if exists && folder.has(other_dir) && !folder.has(&other) => {
-            FileStep::removing(format!("mv {path} {other}"), &[&path])
+            let pause = outlast_save(folder, &other);
+            FileStep::removing(format!("{pause}mv {path} {other}"), &[&path])
         }
         7 if !folder.has(other_dir) => FileStep::removing(format!("mv {dir} {other_dir}"), &[dir]),
         8 if exists => FileStep::removing(trash(&path), &[&path]),
@@ -147,9 +158,10 @@ fn try_draw(rng: &mut SeededRng, folder: &FolderAudiences, marker: &str) -> Opti
                 "mv"
             };
             let place = if is_moved { path } else { origin };
+            let pause = outlast_save(folder, &place);
             FileStep {
                 put_back: Some(place.clone()),
-                ..FileStep::keeping(format!("{command} {items}/{item} {place}"))
+                ..FileStep::keeping(format!("{pause}{command} {items}/{item} {place}"))
             }
         }
         // There may be nothing to restore.
