@@ -18,7 +18,7 @@ pub(super) struct FileStep {
     pub(super) script: String,
     /// The entries that the script deletes or moves away, other than in a save.
     pub(super) removed: Vec<String>,
-    /// The entry that the script takes out of the trash.
+    /// The entry that the script takes out of the trash, or may restore from there.
     pub(super) put_back: Option<String>,
 }
 
@@ -165,7 +165,10 @@ fn try_draw(rng: &mut SeededRng, folder: &FolderAudiences, marker: &str) -> Opti
             }
         }
         // There may be nothing to restore.
-        11 if !exists => FileStep::keeping(format!("cellfs restore {path} || true")),
+        11 if !exists => FileStep {
+            put_back: folder.has(&items).then(|| path.clone()),
+            ..FileStep::keeping(format!("cellfs restore {path} || true"))
+        },
         12 => FileStep::keeping(format!(
             "echo {} >{dir}/.gitignore",
             rng.one_of(&[SECRET_NAME, SECRET_NAME, "other"])
