@@ -258,32 +258,20 @@ fn coalesce_changes(mut changes: Vec<RecordChange>) -> Vec<RecordChange> {
         }
     }
 
-    let mut gone = removals.into_keys().collect();
+    let mut gone: HashSet<FileId> = removals.into_keys().collect();
     keep_entered_directories(&changes, &mut gone);
 
-    let mut gone_links = HashMap::new();
     let mut last = HashMap::new();
     for (n, c) in changes.iter().enumerate() {
-        match c {
-            RecordChange::Create { id, kind, .. } if gone.contains(id) => {
-                gone_links.extend(kind.link_target().map(|file| (*id, file)));
-            }
-            RecordChange::Field { id, field } => drop(last.insert((*id, name_of(field)), n)),
-            _ => {}
+        if let RecordChange::Field { id, field } = c {
+            last.insert((*id, name_of(field)), n);
         }
     }
 
-    let is_kept = |n: usize| match (changes[..n].last(), &changes[n]) {
+    let is_kept = |n: usize| match &changes[n] {
         _ if undone.contains(&n) => false,
-        (_, RecordChange::Field { id, field }) if last[&(*id, name_of(field))] != n => false,
-        // Drop the `Unlink` of a hard link that was never committed. The journal has such an
-        // `Unlink` if a crash interrupted the commit creating the link.
-        (Some(RecordChange::Drop { id, .. }), RecordChange::Unlink { id: file, .. })
-            if gone_links.get(id) == Some(file) =>
-        {
-            false
-        }
-        (_, change) => change.id().is_none_or(|id| !gone.contains(&id)),
+        RecordChange::Field { id, field } if last[&(*id, name_of(field))] != n => false,
+        change => change.id().is_none_or(|id| !gone.contains(&id)),
     };
     let mut verdicts = Vec::from_iter((0..changes.len()).map(is_kept)).into_iter();
     changes.retain(|_| verdicts.next() == Some(true));

@@ -428,6 +428,8 @@ struct JournalTail {
     /// Further versions of the files in `files`. Every version needs a separate commit.
     later: Vec<(FileId, RecoveredFile)>,
     times: AssignedTimes,
+    /// The entry of the last change of records.
+    last_changing_entry: Option<u64>,
     /// The files in ordered directories.
     leases: BTreeMap<FileId, LeaseId>,
     packed: BTreeMap<u64, PackedOverlay>,
@@ -621,6 +623,22 @@ impl JournalTail {
         Ok(())
     }
 
+    /// Returns whether a change is the `Unlink` behind the `Drop` of a hard link whose commit never completed. No peer has
+    /// seen that link, and the `Unlink` would take the file's own name instead.
+    fn unlinks_lost_link(&self, change: &RecordChange) -> bool {
+        let (
+            Some(RecordChange::Drop {
+                id: link, content, ..
+            }),
+            RecordChange::Unlink { id: file, .. },
+        ) = (self.changes.last(), change)
+        else {
+            return false;
+        };
+        let creates_link = |change: &RecordChange| matches!(change, RecordChange::Create { id, kind, .. } if id == link && kind.link_target() == Some(*file));
+        content.contains(&Dot::default()) && self.changes.iter().rev().any(creates_link)
+    }
+
     fn apply_patch(
         &mut self,
         objs: &dyn ObjectStore,
@@ -634,6 +652,10 @@ impl JournalTail {
                     self.add_base_of_lost_dots(n, id, dots);
                 }
                 let c = c.map_dots(|d| if self.is_lost(d) { Dot::default() } else { d });
+                let is_same_entry = self.last_changing_entry.replace(n) == Some(n);
+                if is_same_entry && self.unlinks_lost_link(&c) {
+                    return Ok(());
+                }
                 match &c {
                     // A file created with a blob is an editor's backup, and has no writes to
                     // replay.

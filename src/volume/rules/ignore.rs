@@ -172,7 +172,10 @@ impl Volume {
             return file.read().map(memory);
         }
         let copy = self.copy_to_overlay(&memory(Vec::new()))?;
-        file.copy_to(&*copy.writer()?)?;
+        let writer = copy.writer()?;
+        file.copy_to(&writer)?;
+        // Recovery takes the time from the overlay file.
+        writer.set_modified(file.metadata.modified()?)?;
         self.sync_overlay(&copy)?;
         Ok(InodeContent::Overlay(copy))
     }

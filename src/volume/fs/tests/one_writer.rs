@@ -374,3 +374,35 @@ fn a_save_that_removes_first_brings_back_no_directory_that_the_file_has_left() {
         check_steps(steps, false, "a save after a move");
     }
 }
+
+#[test]
+fn a_rename_replaces_a_hard_link_after_another_has_come_and_gone() {
+    use FolderCall::{Link, Open, Rename, Unlink};
+    use WriterStep::{BeginCommit, Call};
+
+    let steps = vec![
+        Call(Open(1, "d", OpenKind::Truncate, 0o644)),
+        Call(Link("d", "a")),
+        Call(Open(0, "b", OpenKind::Exclusive, 0o600)),
+        Call(Link("a", "c")),
+        Call(Unlink("c")),
+        BeginCommit,
+        Call(Rename("b", "d")),
+    ];
+    check_steps(steps, false, "a rename over a hard link");
+}
+
+#[test]
+fn a_large_local_file_that_becomes_shared_keeps_its_time_through_a_kill() {
+    use FolderCall::{Open, Rename, SetTime, Write};
+    use WriterStep::{Call, Kill};
+
+    let steps = vec![
+        Call(Open(0, "f.tmp", OpenKind::Keep, 0o644)),
+        Call(Write(0, None, 1, 200_000)),
+        Call(SetTime(0, 1000)),
+        Call(Rename("f.tmp", "f")),
+        Kill,
+    ];
+    check_steps(steps, true, "a save from a local name");
+}
