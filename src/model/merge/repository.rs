@@ -12,7 +12,9 @@ pub mod adopted;
 mod ancestry;
 mod changed_paths;
 mod checkout;
+mod config;
 pub mod directory;
+pub(crate) mod format;
 pub(crate) mod index;
 pub mod layout;
 mod objects;
@@ -176,6 +178,12 @@ pub fn differ_in_git_directory(
 
 fn plan_repository(repo: &RepositorySides<'_>, basis: MergeBasis) -> RepositoryResult<TreePatch> {
     let mut patch = TreePatch::default();
+    for dir in repo.sides.iter().chain([&repo.merged]) {
+        if format::names_unknown_format(&dir.read(format::CONFIG)?) {
+            return Ok(patch);
+        }
+    }
+
     match basis {
         MergeBasis::Leader(side) => take_whole(repo, side, &mut patch)?,
         MergeBasis::EitherSide => take_whole(repo, repo.greater_side()?, &mut patch)?,
