@@ -101,7 +101,8 @@ pub enum MergeRules {
     V2,
     /// Merged content has a time of its own, and drivers tell the items of a list apart.
     V3,
-    /// Files merge as under version 3. Clones get no trash, and a record says when a save continues a file at its name.
+    /// Merges keep YAML aliases and strict JSON, and have a bounded size. Clones get no trash,
+    /// and a record says when a save continues a file at its name.
     V4,
 }
 

@@ -9,6 +9,7 @@
 
 mod alignment;
 pub mod attributes;
+mod diff_bounds;
 mod entries;
 #[cfg(test)]
 mod item_tests;
@@ -16,6 +17,8 @@ mod items;
 mod json;
 mod json_source;
 mod lines;
+#[cfg(test)]
+mod meaning_tests;
 mod parsed;
 mod saved_form;
 mod sequence;
@@ -27,6 +30,7 @@ mod tests;
 mod toml;
 mod value;
 mod yaml;
+mod yaml_aliases;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -76,15 +80,18 @@ pub enum TextFormat {
 }
 
 impl TextFormat {
-    fn merge_lines(self, texts: [&[u8]; 3]) -> Option<Vec<u8>> {
-        let merge: saved_form::MergeFn = match self {
+    fn merge_lines(self, rules: MergeRules, texts: [&[u8]; 3]) -> Option<Vec<u8>> {
+        let merge: MergeFn = match self {
             Self::Json => structured::merge_lines::<json_source::JsonFormat>,
             Self::Toml => structured::merge_lines::<toml::TomlFormat>,
             Self::Yaml => structured::merge_lines::<yaml::YamlFormat>,
         };
-        saved_form::merge_plain(texts, merge)
+        saved_form::merge_plain(texts, |texts| merge(rules, texts))
     }
 }
+
+/// Merges the earlier side, the base and the later side.
+type MergeFn = fn(MergeRules, [&[u8]; 3]) -> Option<Vec<u8>>;
 
 /// Valid values of the `merge` attribute.
 pub const NAMES: [&str; 7] = ["text", "union", "lww", "binary", "json", "toml", "yaml"];
@@ -140,41 +147,45 @@ impl MergeDriver {
         // deterministic conflict.
         let merged = catch_unwind(AssertUnwindSafe(|| match rules {
             MergeRules::V2 => self.merge_v2(a, base, b),
-            MergeRules::V3 | MergeRules::V4 => self.merge_v3(a, base, b),
+            MergeRules::V3 | MergeRules::V4 => self.merge_saved_forms(rules, [a, base, b]),
         }));
         merged.ok().flatten()
     }
 
     fn merge_v2(&self, a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
+        let merge_lines = || lines::merge(MergeRules::V2, [a, base, b]);
         match self {
-            Self::Text | Self::CheckedText(_) => lines::merge(a, base, b),
-            Self::Union => lines::union(a, base, b),
-            Self::Json => lines::merge(a, base, b)
+            Self::Text | Self::CheckedText(_) => merge_lines(),
+            Self::Union => lines::union(MergeRules::V2, [a, base, b]),
+            Self::Json => merge_lines()
                 .filter(|m| json::is_valid(m))
                 .or_else(|| json::merge(a, base, b)),
-            Self::Toml => lines::merge(a, base, b)
+            Self::Toml => merge_lines()
                 .filter(|m| toml::is_valid(m))
                 .or_else(|| entries::merge::<toml::TomlFormat>(a, base, b)),
-            Self::Yaml => lines::merge(a, base, b)
+            Self::Yaml => merge_lines()
                 .filter(|m| yaml::is_valid(m))
                 .or_else(|| entries::merge::<yaml::YamlFormat>(a, base, b)),
             Self::Lww | Self::Binary | Self::Unknown(_) => None,
         }
     }
 
-    fn merge_v3(&self, a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
-        let merge: saved_form::MergeFn = match self {
+    /// Merges under version 3 or later, which merge the form of a text apart from its lines.
+    fn merge_saved_forms(&self, rules: MergeRules, texts: [&[u8]; 3]) -> Option<Vec<u8>> {
+        let merge: MergeFn = match self {
             // As in git, the end of the last line is part of that line.
-            Self::Text => return saved_form::merge_plain([a, base, b], lines::merge),
-            Self::CheckedText(format) => return format.merge_lines([a, base, b]),
+            Self::Text => {
+                return saved_form::merge_plain(texts, |texts| lines::merge(rules, texts));
+            }
+            Self::CheckedText(format) => return format.merge_lines(rules, texts),
             Self::Union => lines::union,
             Self::Json => structured::merge::<json_source::JsonFormat>,
             Self::Toml => structured::merge::<toml::TomlFormat>,
             Self::Yaml => structured::merge::<yaml::YamlFormat>,
             Self::Lww | Self::Binary | Self::Unknown(_) => return None,
         };
-        saved_form::merge_plain([a, base, b], |a, base, b| {
-            saved_form::merge_whole_lines([a, base, b], merge)
+        saved_form::merge_plain(texts, |texts| {
+            saved_form::merge_whole_lines(texts, |texts| merge(rules, texts))
         })
     }
 }

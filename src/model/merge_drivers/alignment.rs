@@ -1,4 +1,4 @@
-//! Chooses the diff algorithm of a line merge.
+//! Chooses the diff algorithm of a line merge under versions 2 and 3 of the merge rules.
 //!
 //! The histogram diff defines the result. It scans the rest of a file again for each of the longest
 //! runs of unchanged lines, so evenly spaced changes take quadratic time. Myers' diff is linear for

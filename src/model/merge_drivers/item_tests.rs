@@ -1,4 +1,4 @@
-//! Tests of lists, and of files as people save them, under version 3 of the merge rules.
+//! Tests of lists, and of files as people save them, under versions 3 and 4 of the merge rules.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,13 @@ use testkit::SeededRng;
 use super::tests::merge_under;
 
 fn merge(name: &str, texts: [&str; 3]) -> Option<String> {
-    merge_under(MergeRules::V3, name, texts)
+    let merged = merge_under(MergeRules::V3, name, texts);
+    assert_eq!(
+        merge_under(MergeRules::V4, name, texts),
+        merged,
+        "{texts:?}"
+    );
+    merged
 }
 
 /// Checks the merge of a text in which one side replaces `@A`, and the other `@B`.

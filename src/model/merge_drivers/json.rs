@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use cellfs_base::format::MergeRules;
 use serde::Deserialize;
 use serde::de::{MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -215,7 +216,7 @@ fn merge_lists<'a>(
         }
         out
     });
-    let merged = lines::merge(a.as_bytes(), was.as_bytes(), b.as_bytes())?;
+    let merged = lines::merge(MergeRules::V2, [&a, &was, &b].map(String::as_bytes))?;
     let merged = String::from_utf8(merged).ok()?;
     let items = merged.lines().map(|line| texts.get(line).cloned());
     Some(JsonNodeKind::List(items.collect::<Option<_>>()?))

@@ -18,6 +18,8 @@ const SPACES: [char; 4] = [' ', '\t', '\r', '\n'];
 pub(super) struct JsonFormat;
 
 impl StructuredFormat for JsonFormat {
+    const IS_JSON: bool = true;
+
     fn parse(text: &str) -> Option<ParsedValue> {
         Some(parse_file(text)?.node.value.clone())
     }
@@ -26,10 +28,6 @@ impl StructuredFormat for JsonFormat {
         let [a, base, b] = texts.map(parse_file);
         let merged = merge_entry(Some(&base?), &a?, &b?)?;
         Some([merged.before, &merged.text, merged.after].concat())
-    }
-
-    fn is_strict(text: &str) -> bool {
-        serde_json::from_str::<&RawValue>(text).is_ok()
     }
 }
 

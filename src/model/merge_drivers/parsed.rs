@@ -66,6 +66,21 @@ impl ParsedValue {
         matches!(self.kind(), ParsedKind::Text(_) | ParsedKind::Literal(_))
     }
 
+    /// Returns the number of items in the longest list, at any depth.
+    pub(super) fn count_longest_list(&self) -> usize {
+        match self.kind() {
+            ParsedKind::List(items) | ParsedKind::Documents(items) => {
+                let inner = items.iter().map(Self::count_longest_list);
+                inner.fold(items.len(), usize::max)
+            }
+            ParsedKind::Map(members) => {
+                let inner = members.values().map(Self::count_longest_list);
+                inner.fold(0, usize::max)
+            }
+            _ => 0,
+        }
+    }
+
     /// Returns whether `found` is this value, with any scalar for [`ParsedKind::AnyScalar`].
     pub(super) fn admits(&self, found: &Self) -> bool {
         use ParsedKind::{AnyScalar, Documents, List, Map};

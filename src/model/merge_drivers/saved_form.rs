@@ -8,9 +8,6 @@ use bstr::ByteSlice;
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Merges the earlier side, the base and the later side.
-pub(super) type MergeFn = fn(&[u8], &[u8], &[u8]) -> Option<Vec<u8>>;
-
 /// Returns the choice of the side that has changed it. `None` stands for a text that shows no choice.
 fn merge_choice([a, base, b]: [Option<bool>; 3]) -> bool {
     let changed = [a, b]
@@ -24,7 +21,7 @@ fn merge_choice([a, base, b]: [Option<bool>; 3]) -> bool {
 /// Line ends stay as they are if a text has both kinds.
 pub(super) fn merge_plain(
     texts: [&[u8]; 3],
-    merge: impl Fn(&[u8], &[u8], &[u8]) -> Option<Vec<u8>>,
+    merge: impl Fn([&[u8]; 3]) -> Option<Vec<u8>>,
 ) -> Option<Vec<u8>> {
     let has_mark = merge_choice(texts.map(|text| Some(text.starts_with(BYTE_ORDER_MARK))));
     let texts = texts.map(|text| text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text));
@@ -34,13 +31,12 @@ pub(super) fn merge_plain(
     let mut merged;
     if is_uniform && counts.iter().any(|(crlf, _)| *crlf > 0) {
         let [a, base, b] = texts.map(|text| text.replace("\r\n", "\n"));
-        merged = merge(&a, &base, &b)?;
+        merged = merge([&a, &base, &b])?;
         if merge_choice(counts.map(|(crlf, all)| (all > 0).then_some(crlf > 0))) {
             merged = merged.replace("\n", "\r\n");
         }
     } else {
-        let [a, base, b] = texts;
-        merged = merge(a, base, b)?;
+        merged = merge(texts)?;
     }
     if has_mark {
         merged = [BYTE_ORDER_MARK, &merged].concat();
@@ -50,7 +46,10 @@ pub(super) fn merge_plain(
 
 /// Calls `merge` with texts whose last lines have an end, and takes that end off again where the
 /// sides want none.
-pub(super) fn merge_whole_lines(texts: [&[u8]; 3], merge: MergeFn) -> Option<Vec<u8>> {
+pub(super) fn merge_whole_lines(
+    texts: [&[u8]; 3],
+    merge: impl Fn([&[u8]; 3]) -> Option<Vec<u8>>,
+) -> Option<Vec<u8>> {
     let is_open = |text: &[u8]| text.last().map(|last| *last != b'\n');
     let [a, base, b] = texts.map(|text| {
         let end = if is_open(text) == Some(true) {
@@ -60,7 +59,7 @@ pub(super) fn merge_whole_lines(texts: [&[u8]; 3], merge: MergeFn) -> Option<Vec
         };
         [text, end.as_bytes()].concat()
     });
-    let mut merged = merge(&a, &base, &b)?;
+    let mut merged = merge([&a, &base, &b])?;
 
     // A line that its writer has ended stays so, or the next append would continue it.
     let last_line = merged.lines_with_terminator().next_back();

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use cellfs_base::format::MergeRules;
 use testkit::SeededRng;
 
 use super::value::{DEPTH_MAX, merge_keyed};
@@ -16,7 +17,10 @@ fn assert_merges(driver: &MergeDriver, text: impl Fn(u8, u8) -> String) {
         "{}",
         wanted.len()
     );
-    assert!(driver.merge(&a, &base, &b) == Some(wanted), "{driver:?}");
+    for rules in [MergeRules::V3, MergeRules::V4] {
+        let merged = driver.merge_under(rules, &a, &base, &b);
+        assert!(merged.as_ref() == Some(&wanted), "{driver:?} {rules:?}");
+    }
 }
 
 fn repeat(count: usize, part: impl Fn(usize) -> String) -> String {
@@ -84,6 +88,52 @@ fn many_conflicts_of_lines_are_found() {
     let b = text("b");
     assert!(MergeDriver::Text.merge(&a, &base, &b).is_none());
     assert!(MergeDriver::Union.merge(&a, &base, &b) == Some(text("a\nb")));
+}
+
+#[test]
+fn evenly_spaced_changes_with_a_moved_line_merge() {
+    let table = |heading: &str, is_edited: bool| {
+        let row = |n: usize| match n {
+            15 if is_edited => String::new(),
+            10.. if is_edited && n.is_multiple_of(2) => format!("{n},paid\n"),
+            _ => format!("{n},open\n"),
+        };
+        let moved = if is_edited { "15,open\n" } else { "" };
+        format!("{heading}\n{}{moved}", repeat(90_000, row)).into_bytes()
+    };
+    let merged = MergeDriver::Text.merge(
+        &table("old", true),
+        &table("old", false),
+        &table("new", false),
+    );
+    assert!(merged == Some(table("new", true)));
+}
+
+#[test]
+fn too_many_shuffled_lines_or_items_keep_both_versions() {
+    let mut rng = SeededRng::new(1);
+    let mut shuffle =
+        |end: &str| String::from_iter((0..300_000).map(|_| format!("{}{end}", rng.below(2_u8))));
+    let [old, new] = [(); 2].map(|()| shuffle(",\n"));
+    let text = |first: u8, rest: &str| format!("[{first},\n7,\n8,\n{rest}0]\n").into_bytes();
+    for driver in [MergeDriver::Text, MergeDriver::Union, MergeDriver::Json] {
+        assert!(
+            driver
+                .merge(&text(5, &old), &text(4, &old), &text(4, &new))
+                .is_none()
+        );
+    }
+    // Few changes cost little, however many lines there are.
+    let longer = format!("{old}9,\n");
+    let merged = MergeDriver::Text.merge(&text(5, &old), &text(4, &old), &text(4, &longer));
+    assert!(merged == Some(text(5, &longer)));
+
+    let [old, new] = [(); 2].map(|()| shuffle(","));
+    assert!(
+        MergeDriver::Json
+            .merge(&text(5, &old), &text(4, &old), &text(4, &new))
+            .is_none()
+    );
 }
 
 thread_local! {

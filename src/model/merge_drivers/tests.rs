@@ -10,10 +10,11 @@ use super::{BYTES_MAX, MergeDriver, NAMES};
 
 /// Merges `a` and `b`, checking that all versions of the rules give the same result.
 fn merge_both_ways(name: &str, base: &str, a: &str, b: &str) -> Option<String> {
-    let [old, new] =
-        [MergeRules::V2, MergeRules::V3].map(|rules| merge_under(rules, name, [base, a, b]));
-    assert_eq!(old, new, "{name}: {base:?} {a:?} {b:?}");
-    new
+    let [first, later @ ..] = MergeRules::ALL.map(|rules| merge_under(rules, name, [base, a, b]));
+    for merged in later {
+        assert_eq!(merged, first, "{name}: {base:?} {a:?} {b:?}");
+    }
+    first
 }
 
 /// Merges `a` and `b`, checking that success does not depend on the order of the sides.
@@ -326,7 +327,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(base in any::<Vec<u8>>(), a in any::<Vec<u8>>(), b in any::<Vec<u8>>()) {
         for name in NAMES {
-            for rules in [MergeRules::V2, MergeRules::V3] {
+            for rules in MergeRules::ALL {
                 let _any = MergeDriver::from_name(name).merge_under(rules, &a, &base, &b);
             }
         }

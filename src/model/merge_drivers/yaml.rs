@@ -1,16 +1,18 @@
 //! Merges YAML by the keys of block mappings.
 //!
 //! An alias counts as a scalar with the anchor's name, so a change below an anchor is one change.
+//! `yaml_aliases.rs` checks the values that aliases have in a result.
 //! Version 2 of the merge rules supports only a single document without anchors, aliases and tags.
 
 use std::collections::BTreeMap;
 
-use saphyr_parser::{Event, Parser, ScalarStyle, Span};
+use saphyr_parser::{Event, Parser, ScalarStyle, Span, Tag};
 
 use super::entries::{self, DocumentEntry, KeyedDocument, KeyedFormat, SourceLines};
 use super::parsed::{ParsedKind, ParsedValue};
 use super::structured::StructuredFormat;
 use super::value::{DEPTH_MAX, StructuredValue};
+use super::yaml_aliases;
 
 /// The YAML format.
 pub(super) struct YamlFormat;
@@ -50,6 +52,10 @@ impl StructuredFormat for YamlFormat {
 
     fn merge_source(texts: [&str; 3]) -> Option<String> {
         entries::merge_documents(texts.map(split_documents))
+    }
+
+    fn keeps_references(texts: [&[u8]; 3], merged: &[u8]) -> bool {
+        yaml_aliases::keeps_aliases(texts, merged)
     }
 }
 
@@ -154,12 +160,8 @@ fn parse_node<'a>(
         }
         Event::Scalar(text, style, _, tag) => {
             let is_block_text = matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
-            // "1" is a string and 1 is a number.
-            let is_plain = style == ScalarStyle::Plain;
-            let quoted = if is_plain { "plain" } else { "text" };
-            let tag = tag.map_or_else(String::new, |tag| format!("{}{} ", tag.handle, tag.suffix));
-            let scalar = YamlNodeKind::Scalar(format!("{quoted}:{tag}{text}"));
-            (scalar, is_block_text)
+            let scalar = describe_scalar(&text, style, tag.as_deref());
+            (YamlNodeKind::Scalar(scalar), is_block_text)
         }
         Event::SequenceStart(..) | Event::MappingStart(..) => {
             let mut items: Vec<YamlNode> = Vec::new();
@@ -188,6 +190,17 @@ fn parse_node<'a>(
         end,
         is_block_text,
     })
+}
+
+/// Returns a text that differs for different scalars: "1" is a string and 1 is a number.
+pub(super) fn describe_scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> String {
+    let quoted = if style == ScalarStyle::Plain {
+        "plain"
+    } else {
+        "text"
+    };
+    let tag = tag.map_or_else(String::new, |tag| format!("{}{} ", tag.handle, tag.suffix));
+    format!("{quoted}:{tag}{text}")
 }
 
 /// Returns the exclusive end line. A span ending at column 0 does not include the line.
@@ -265,7 +278,7 @@ fn value_of(node: &YamlNode) -> Option<StructuredValue> {
 }
 
 /// Returns the kind of a scalar. A word is the same string with and without quotes.
-fn classify_scalar(scalar: &str) -> ParsedKind {
+pub(super) fn classify_scalar(scalar: &str) -> ParsedKind {
     const WORDS: [&str; 9] = ["", "~", "null", "true", "false", "yes", "no", "on", "off"];
     let is_literal = |text: &str| {
         text.parse::<f64>().is_ok() || WORDS.iter().any(|word| text.eq_ignore_ascii_case(word))

@@ -102,8 +102,8 @@ impl StateDraft<'_> {
     fn rules_of(&mut self, versions: &[FileVersion]) -> RecordResult<MergeRules> {
         let mut rules = MergeRules::V2;
         for version in versions {
-            // No later version merges in another way, so further lookups would change nothing.
-            if rules < MergeRules::V3 {
+            // A lookup can walk the history, and no version has later rules than the volume.
+            if rules < self.dots.rules() {
                 rules = rules.max(self.rules_at(version.stamp.dot())?);
             }
         }

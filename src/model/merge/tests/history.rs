@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cellfs_base::format::MergeRules;
 use testkit::SeededRng;
 
 use super::world::{MergeTestWorld, name};
@@ -102,7 +103,7 @@ impl RandomHistory {
         let first = format!("+/p={p}");
         // A third of the histories keep the old rules, a third begin with the new ones, and in the
         // others some nodes switch on their own. No number is drawn, so seeds keep their steps.
-        h.world.switches = seed % 3 == 1;
+        h.world.switches = (seed % 3 == 1).then_some(MergeRules::LATEST);
         let root = h.world.act(0, &[], 1, &[&first, "^/d", "^/e"]);
         let base = h.world.act(0, &[root], 2, &[&format!("+/d/q={q}")]);
         let mut known = vec![BTreeSet::from([root, base]); nodes];
@@ -115,7 +116,7 @@ impl RandomHistory {
                 }
             }
             let parents: Vec<usize> = h.world.maximal(&known[node]).into_iter().collect();
-            h.world.switches = seed % 3 == 2 && step % 4 == 2;
+            h.world.switches = (seed % 3 == 2 && step % 4 == 2).then_some(MergeRules::LATEST);
             let commit = h.step(node as u64 + 1, &parents, step, flavour);
             known[node].insert(commit);
             own[node] = commit;

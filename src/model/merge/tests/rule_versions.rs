@@ -1,5 +1,7 @@
 //! Examples for the choice of the merge rules (rule 16), and for the time of merged content (rule 17).
 
+use cellfs_base::format::MergeRules;
+
 use super::world::MergeTestWorld;
 use crate::merge::intent;
 use crate::record::change::{MetadataUpdate, RecordChange};
@@ -14,7 +16,7 @@ fn json(a: u8, b: u8, c: u8) -> String {
 
 fn start(has_new_rules: bool) -> (MergeTestWorld, usize) {
     let mut w = MergeTestWorld::default();
-    w.switches = has_new_rules;
+    w.switches = has_new_rules.then_some(MergeRules::LATEST);
     let file = format!("+/f={}", json(0, 0, 0));
     let base = w.act(0, &[], 1, &["+/.gitattributes=* merge=json", &file]);
     (w, base)
@@ -44,6 +46,27 @@ fn an_open_conflict_outlasts_the_switch() {
     // A changed attribute makes every file with several versions merge again.
     let later = w.act(3, &[concurrent, b], 21, &["=/.gitattributes=f merge=json"]);
     assert_eq!(w.disk(&[later]).len(), 3);
+}
+
+#[test]
+fn a_merge_of_version_3_outlasts_the_switch_to_version_4() {
+    let mut w = MergeTestWorld::default();
+    w.switches = Some(MergeRules::V3);
+    let base = w.act(0, &[], 1, &["+/f={\n\n\"old\": 2\n}\n"]);
+    let [added, removed] = ["{\n\"new\": 1,\n\n\"old\": 2\n}\n", "{\n\n}\n"];
+    let a = edit(&mut w, 1, base, added, 0);
+    let b = edit(&mut w, 2, base, removed, 0);
+    let with_last_comma = "{\n\"new\": 1,\n\n}\n";
+    assert_eq!(w.disk(&[a, b])["/f"], with_last_comma);
+    let switched = w.switch(3, &[a], 20);
+    assert_eq!(w.disk(&[switched, b])["/f"], with_last_comma);
+
+    // One version under the new rules suffices, whether it is the later or the earlier one.
+    let switch = w.switch(4, &[base], 2);
+    let later = edit(&mut w, 4, switch, removed, 0);
+    assert_eq!(w.disk(&[a, later]).len(), 2);
+    let latest = edit(&mut w, 5, base, added, 0);
+    assert_eq!(w.disk(&[later, latest]).len(), 2);
 }
 
 #[test]

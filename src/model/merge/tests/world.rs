@@ -33,8 +33,8 @@ pub(super) struct MergeTestWorld {
     births: u64,
     /// The rules of each commit.
     pub(super) rules: Vec<MergeRules>,
-    /// Makes the next commit a switch to the latest rules. Other commits inherit their rules.
-    pub(super) switches: bool,
+    /// Makes the next commit a switch to these rules. Other commits inherit their rules.
+    pub(super) switches: Option<MergeRules>,
     /// The content commit referenced by new record commits.
     pub(super) content: Option<Oid>,
     /// A description per commit, for failure messages.
@@ -127,11 +127,7 @@ impl MergeTestWorld {
             seq,
         };
         let inherited = parents.iter().map(|parent| self.rules[*parent]).max();
-        let rules = if std::mem::take(&mut self.switches) {
-            MergeRules::LATEST
-        } else {
-            inherited.unwrap_or_default()
-        };
+        let rules = self.switches.take().or(inherited).unwrap_or_default();
         self.rules.push(rules);
         let dots = CommitDots(self, rules);
         let state = apply(self.src(), &dots, &before, stamp, changes).expect("applies");
@@ -179,7 +175,7 @@ impl MergeTestWorld {
 
     /// Adds the commit that switches to the latest rules.
     pub(super) fn switch(&mut self, node: u64, parents: &[usize], time: u64) -> usize {
-        self.switches = true;
+        self.switches = Some(MergeRules::LATEST);
         self.commit(node, parents, time, "switch", &[])
     }
 
