@@ -17,7 +17,8 @@ use serde::Serialize;
 
 use super::repositories::{self, RepositoryCommands};
 use super::{HistoryResult, HistoryTip, VolumeHistory};
-use crate::merge::intent::IntentContext;
+use crate::merge::databases::copies::{DatabaseCopies, original_database};
+use crate::merge::intent::{self, IntentContext};
 use crate::merge::visible;
 use crate::merge::visible::{EntryRole, VisibleEntry};
 use crate::record::RecordStore;
@@ -101,6 +102,8 @@ struct ConflictCandidates {
     names: BTreeSet<NameInDirs>,
     /// The directories that have a `HEAD`, and so may be git directories.
     git_dirs: BTreeSet<FileId>,
+    /// The ordinary files that may be copies of a database, by the database's name.
+    database_copies: BTreeMap<NameInDirs, Vec<EntryName>>,
 }
 
 fn candidates(src: RecordStore<'_>, state: &RecordState) -> HistoryResult<ConflictCandidates> {
@@ -118,9 +121,13 @@ fn candidates(src: RecordStore<'_>, state: &RecordState) -> HistoryResult<Confli
     })?;
     let mut last: Option<NameEntry> = None;
     let mut git_dirs = BTreeSet::new();
+    let mut copies = BTreeSet::new();
     trie::visit_all::<NameEntry>(src, state.names, &mut |p| {
         if p.name.as_bytes() == b"HEAD" {
             git_dirs.insert(p.parent);
+        }
+        if let Some(database) = original_database(&p.name) {
+            copies.insert((p.parent, database, p.name.clone()));
         }
         let same = |l: &NameEntry| l.parent == p.parent && l.name == p.name;
         if last.as_ref().is_some_and(same) {
@@ -149,8 +156,19 @@ fn candidates(src: RecordStore<'_>, state: &RecordState) -> HistoryResult<Confli
             }
         }
     }
+
+    let mut database_copies = BTreeMap::<_, Vec<_>>::new();
+    for (parent, database, copy) in copies {
+        let place = (visible::unified_dir_ids(src, state, parent)?, database);
+        out.insert(place.clone());
+        let names = database_copies.entry(place).or_default();
+        if !names.contains(&copy) {
+            names.push(copy);
+        }
+    }
     Ok(ConflictCandidates {
         names: out,
+        database_copies,
         git_dirs,
     })
 }
@@ -175,6 +193,8 @@ pub(super) struct ContestedName {
     pub(super) path: VolumePath,
     pub(super) shown: Vec<VisibleEntry>,
     stamps: Vec<Option<Stamp>>,
+    /// The ordinary files that belong to the conflict of a database. Its copies are in `shown` too.
+    pub(super) database_copies: DatabaseCopies,
 }
 
 impl ContestedName {
@@ -202,11 +222,37 @@ impl ContestedName {
             dir,
             shown,
             stamps,
+            database_copies: DatabaseCopies::default(),
         })
+    }
+
+    /// Lets the ordinary copies of a database compete for its name too.
+    pub(super) fn add_database_copies(&mut self, found: DatabaseCopies) {
+        let Some(main) = self
+            .shown
+            .first()
+            .filter(|main| intent::is_plain_file(main))
+        else {
+            return;
+        };
+        let role = EntryRole::Copy {
+            of: main.name.clone(),
+        };
+        for copy in &found.databases {
+            let role = role.clone();
+            self.shown.push(VisibleEntry {
+                role,
+                ..copy.clone()
+            });
+            // The node that has made the copy need not be the one that wrote its rows.
+            self.stamps.push(None);
+        }
+        self.database_copies = found;
     }
 
     pub(super) fn has_copies(&self) -> bool {
         self.shown.iter().any(|s| s.role != EntryRole::Main)
+            || !self.database_copies.orphans.is_empty()
     }
 
     fn into_conflict(
@@ -217,20 +263,27 @@ impl ContestedName {
     ) -> HistoryResult<PathConflict> {
         let mut main = None;
         let mut copies = Vec::new();
-        for (s, stamp) in self.shown.into_iter().zip(self.stamps) {
+        let orphans = self
+            .database_copies
+            .orphans
+            .into_iter()
+            .map(|log| (log, None));
+        for (s, stamp) in self.shown.into_iter().zip(self.stamps).chain(orphans) {
             let author = stamp.and_then(|at| authors.get(&at.dot()).cloned());
             let (node, name) = author.unwrap_or_default();
+            let modified = s.mtime.div_euclid(1_000_000_000);
             let version = PathConflictVersion {
                 path: self.dir.join(&s.name),
                 kind: kind_name(s.kind),
                 node,
                 name,
-                time: stamp.map_or(0, |at| history.time_of(at).seconds()),
+                time: stamp.map_or(modified, |at| history.time_of(at).seconds()),
                 size: history.content_size(&now.stage, s.content())?,
             };
-            match s.role {
-                EntryRole::Main => main = Some(version),
-                EntryRole::Copy { .. } => copies.push(version),
+            if s.role == EntryRole::Main && version.path == self.path {
+                main = Some(version);
+            } else {
+                copies.push(version);
             }
         }
         copies.sort_by(|a, b| a.path.cmp(&b.path));
@@ -258,7 +311,14 @@ impl VolumeHistory {
         let mut claimed = Vec::new();
         let found = candidates(src, &now.state)?;
         for name in found.names {
-            let c = ContestedName::read(src, &now.state, &name)?;
+            let mut c = ContestedName::read(src, &now.state, &name)?;
+            if let Some(copies) = found.database_copies.get(&name) {
+                let at = IntentContext {
+                    src,
+                    state: &now.state,
+                };
+                c.add_database_copies(DatabaseCopies::among(at, &name.0, &name.1, copies)?);
+            }
             if c.has_copies() {
                 claimed.push(c);
             }

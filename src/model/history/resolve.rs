@@ -12,6 +12,7 @@ use cellfs_storage::git::objects::ObjectKind;
 
 use super::conflicts::{ContestedName, PathConflict, PathConflictVersion};
 use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
+use crate::merge::databases::copies::DatabaseCopies;
 use crate::merge::intent::{self, IntentContext};
 use crate::merge::visible;
 use crate::merge::visible::{EntryRole, VisibleEntry};
@@ -88,7 +89,12 @@ impl VolumeHistory {
             _ => return Err(HistoryError::NotNow(path.clone())),
         };
         let at = (dirs, name);
-        let claimed = ContestedName::read(src, &now.state, &at)?;
+        let mut claimed = ContestedName::read(src, &now.state, &at)?;
+        claimed.add_database_copies(DatabaseCopies::find(
+            IntentContext { src, state },
+            &at.0,
+            &at.1,
+        )?);
         if claimed.has_copies() {
             return Ok(claimed);
         }
@@ -178,6 +184,8 @@ impl VolumeHistory {
             .filter(|_| !is_dir)
             .and_then(|s| Some(s.versions.first()?.id));
         let files = claimed.shown.iter().filter(|s| s.kind != FileKind::Dir);
+        let DatabaseCopies { logs, orphans, .. } = &claimed.database_copies;
+        let files = files.chain(logs).chain(orphans);
         let versions: Vec<visible::VersionRef> = files.flat_map(|s| s.versions.clone()).collect();
         let mut out = Vec::new();
         if let Some(id) = keeper {

@@ -7,11 +7,16 @@
 //! Invariant: two nodes that commit the same plan produce equal content at equal names. Pure except for
 //! reading objects. Threads: any.
 
+pub mod copies;
+
+use std::collections::BTreeMap;
+
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
 use cellfs_storage::git::objects::ObjectKind;
 
+use self::copies::{DatabaseCopies, list_copy_names};
 use super::idle::YieldChanges;
 use super::intent::{self, EntryTarget, IntentContext};
 use super::separate::SeparationContext;
@@ -22,7 +27,24 @@ use crate::record::{RecordResult, conflict};
 
 /// The suffix of the index of a write-ahead log. SQLite rebuilds the index, so the file holds no data.
 pub const SHARED_MEMORY: &[u8] = b"-shm";
-const SUFFIXES: [&[u8]; 3] = [b"-journal", b"-wal", SHARED_MEMORY];
+/// The suffix of a rollback journal.
+pub const JOURNAL: &[u8] = b"-journal";
+const WRITE_AHEAD_LOG: &[u8] = b"-wal";
+const SUFFIXES: [&[u8]; 3] = [JOURNAL, WRITE_AHEAD_LOG, SHARED_MEMORY];
+/// The start of every database that is not encrypted.
+pub const DATABASE_MAGIC: &[u8] = b"SQLite format 3\0";
+/// The start of a journal that SQLite would roll back, and the end of a journal that names a super-journal.
+pub const JOURNAL_MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
+/// The length of the fields at the start of a rollback journal.
+pub const JOURNAL_HEADER_BYTES: u32 = 28;
+
+/// Returns whether a rollback journal that starts with these bytes holds no transaction. Where SQLite does not delete a
+/// journal, it empties the file or clears the header.
+#[must_use]
+pub fn has_journal_ended(start: &[u8]) -> bool {
+    let mut header = start.iter().take(JOURNAL_HEADER_BYTES as usize);
+    header.all(|byte| *byte == 0)
+}
 
 /// Returns the names of the files that SQLite keeps beside a database.
 pub fn sidecar_names(database: &EntryName) -> impl Iterator<Item = EntryName> {
@@ -54,6 +76,8 @@ pub struct PairingPlan<'a, C> {
     changes: Vec<RecordChange>,
     /// The databases that get a log back.
     recalled: Vec<FileId>,
+    /// The result of [`list_copy_names`] for each directory that was needed.
+    copy_names: BTreeMap<Vec<FileId>, Vec<EntryName>>,
 }
 
 fn dots_of(entry: &VisibleEntry) -> impl Iterator<Item = Dot> {
@@ -68,6 +92,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
             context,
             changes: Vec::new(),
             recalled: Vec::new(),
+            copy_names: BTreeMap::new(),
         }
     }
 
@@ -147,8 +172,8 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
                 }
             }
         }
-        if self.changes.len() > count {
-            self.remove_orphans(dirs, name, &databases)?;
+        if self.changes.len() > count || databases.len() > 1 {
+            self.remove_outdated(dirs, name, &databases)?;
         }
         Ok(())
     }
@@ -270,7 +295,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         {
             return Ok((at > 0).then(|| databases[at].name.clone()));
         }
-        then.name = conflict::name(&main.name, &then.blob.to_string()[..conflict::HEX_DIGITS]);
+        then.name = name_copy(&main.name, &then);
         if self.at.src.objs.has(&then.blob)? {
             self.place(&main.parents.clone(), &then.name, &then)?;
         }
@@ -286,10 +311,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         suffix: &[u8],
     ) -> RecordResult<EntryName> {
         let mut copy = databases[0].clone();
-        copy.name = conflict::name(
-            &copy.name,
-            &sidecar.blob.to_string()[..conflict::HEX_DIGITS],
-        );
+        copy.name = name_copy(&copy.name, sidecar);
         if suffix != SHARED_MEMORY {
             self.place(&copy.parents, &copy.name, &copy)?;
             databases.push(copy.clone());
@@ -343,26 +365,76 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
         Ok(())
     }
 
-    /// Removes the sidecars whose conflict copy is gone, because the copy's writer has replaced that version.
-    fn remove_orphans(
+    /// Removes what earlier plans have set aside for a writer that has gone on since.
+    fn remove_outdated(
         &mut self,
         dirs: &[FileId],
         name: &EntryName,
         current: &[VisibleEntry],
     ) -> RecordResult<()> {
-        let entries = self.at.list(dirs)?;
-        for entry in entries.iter().filter(|entry| entry.role == EntryRole::Main) {
-            if let Some(copy) = database_name(&entry.name)
-                && conflict::parse(&copy).is_some_and(|(original, ..)| original == name.as_bytes())
-                && entries
-                    .iter()
-                    .chain(current)
-                    .all(|entry| entry.name != copy)
-                && intent::is_plain_file(entry)
+        if !self.copy_names.contains_key(dirs) {
+            self.copy_names
+                .insert(dirs.to_vec(), list_copy_names(self.at, dirs)?);
+        }
+        let found = DatabaseCopies::among(self.at, dirs, name, &self.copy_names[dirs])?;
+
+        // The writer has replaced the version that such a log belonged to.
+        for log in &found.orphans {
+            let owner = database_name(&log.name);
+            if current
+                .iter()
+                .all(|entry| Some(&entry.name) != owner.as_ref())
             {
-                self.remove(entry)?;
+                self.remove(log)?;
+            }
+        }
+        for copy in &found.databases {
+            let is_own =
+                |log: &&VisibleEntry| database_name(&log.name).as_ref() == Some(&copy.name);
+            if let [log] = Vec::from_iter(found.logs.iter().filter(is_own))[..]
+                && self.is_continued(dirs, name, copy, log)?
+            {
+                self.remove(copy)?;
+                self.remove(log)?;
             }
         }
         Ok(())
     }
+
+    /// Returns whether `copy` is as [`Self::copy_database`] made it, and a write-ahead log of the database `name` begins
+    /// with the copy's log. That longer log has all transactions of the copy.
+    fn is_continued(
+        &self,
+        dirs: &[FileId],
+        name: &EntryName,
+        copy: &VisibleEntry,
+        log: &VisibleEntry,
+    ) -> RecordResult<bool> {
+        let objs = self.at.src.objs;
+        let is_readable = |log: &VisibleEntry| -> RecordResult<bool> {
+            Ok(log.kind == FileKind::File && objs.has(&log.blob)?)
+        };
+        let Ok(log_name) = EntryName::new([name.as_bytes(), WRITE_AHEAD_LOG].concat()) else {
+            return Ok(false);
+        };
+        if copy.name != name_copy(name, log) || log.blob.is_empty_blob() || !is_readable(log)? {
+            return Ok(false);
+        }
+
+        let start = objs.get(&log.blob, ObjectKind::Blob)?;
+        for later in self.entries(dirs, &log_name)? {
+            if later.blob != log.blob
+                && is_readable(&later)?
+                && objs.get(&later.blob, ObjectKind::Blob)?.starts_with(&start)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Returns the name of a copy of `database` that is told from others by the content of `entry`.
+fn name_copy(database: &EntryName, entry: &VisibleEntry) -> EntryName {
+    conflict::name(database, &entry.blob.to_string()[..conflict::HEX_DIGITS])
 }

@@ -8,7 +8,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::resolve;
-use cellfs_model::history::snapshot::VolumeSnapshot;
+use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
 use cellfs_model::merge::databases;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
@@ -53,10 +53,18 @@ fn refuse_database_with_journal(
             let sidecar = snapshot
                 .find(&path)?
                 .filter(|entry| !entry.name.as_bytes().ends_with(databases::SHARED_MEMORY));
-            if sidecar.is_some_and(|sidecar| snapshot.size(&sidecar).is_ok_and(|size| size > 0)) {
+            let has_ended = |sidecar: &SnapshotEntry| {
+                sidecar.kind == FileKind::File
+                    && snapshot
+                        .bytes(&sidecar.blob)
+                        .is_ok_and(|bytes| databases::has_journal_ended(&bytes))
+            };
+            if sidecar.is_some_and(|sidecar| {
+                !has_ended(&sidecar) && snapshot.size(&sidecar).is_ok_and(|size| size > 0)
+            }) {
                 let what = format!("{path} holds a part of the database {}", version.path);
                 return Err(CommandError::failed(what).hint(
-                    "close the database, run `sqlite3 FILE 'pragma integrity_check'` on each version, and mv the one to keep",
+                    "close the database, run `sqlite3 FILE 'pragma integrity_check'` on each version, and resolve again",
                 ));
             }
         }
