@@ -1,5 +1,7 @@
 //! SQLite databases outside ordered directories, with readers and writers on several nodes.
 
+mod copies;
+mod modes;
 mod sequences;
 
 use std::process::Command;
@@ -14,12 +16,34 @@ fn converge(nodes: &[RunningNode]) {
     wait_converged(&Vec::from_iter(nodes), "cell", SOON);
 }
 
+/// Commits a node's writes, without waiting for a program to give up its lock.
+fn commit(node: &RunningNode) {
+    node.cli(&["sync", "--level", "1", "--timeout", "90s"]);
+}
+
 fn create_database(node: &RunningNode, mode: &str, filler_kib: usize) {
+    create_named_database(node, "app.db", mode, filler_kib);
+}
+
+fn create_named_database(node: &RunningNode, name: &str, mode: &str, filler_kib: usize) {
     let statements = format!(
         "pragma journal_mode={mode}; create table t(x); create table filler(data);
          insert into filler select randomblob(1000) from generate_series(1, {filler_kib})"
     );
-    sqlite(&node.at("app.db"), &statements);
+    sqlite(&node.at(name), &statements);
+}
+
+/// Opens a connection, and runs `settings` in it. Returns `None` if the program fails.
+fn try_connect(node: &RunningNode, settings: &str) -> Option<SqliteSession> {
+    let mut session = SqliteSession::open(&node.at("app.db"));
+    let answer = session.ask(&format!(
+        ".output /dev/null\n{settings};\n.output\nselect 'ready'"
+    ));
+    (answer == "ready").then_some(session)
+}
+
+fn connect(node: &RunningNode, settings: &str) -> SqliteSession {
+    try_connect(node, settings).expect("a connection")
 }
 
 fn status_text(node: &RunningNode) -> String {

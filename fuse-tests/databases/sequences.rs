@@ -1,7 +1,7 @@
-//! Seeded sequences of real SQLite programs on three nodes, with cuts of the network.
+//! Seeded sequences of real SQLite programs on three nodes, with cuts of the network. The seed also draws the settings.
 //!
-//! With one writer, every node ends with all rows and without a conflict. With two writers, each committed row is in the
-//! database or in an intact conflict copy.
+//! No reader sees half a transaction. With one writer, every node ends with all rows and without a conflict. With two
+//! writers, each committed row is in the database or in an intact conflict copy, and all copies are listed.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,21 +10,87 @@ use harness::net::{self, TestNetwork};
 use harness::{RunningNode, TestCluster, rounds};
 use testkit::{SeededRng, read_seed};
 
-use super::{COUNT, converge, create_database};
+use super::copies::{assert_copies_are_listed, assert_resolving_removes_all_copies};
+use super::{commit, converge, create_named_database, status_text, try_connect};
+use crate::conflicts::names;
 use crate::ordered::{SqliteSession, assert_no_conflicts, sqlite};
 
 const NODES: usize = 3;
 const STEPS: usize = 40;
 /// The sizes of the databases in KiB: in memory, in an overlay file, and a large file.
-const SIZES: [usize; 3] = [4, 300, 4500];
+const SIZES: [usize; 3] = [40, 300, 4500];
+/// The journal modes that the programs of one database can mix. SQLite in the mode `off` ignores every journal.
+const JOURNAL_MODES: [&[&str]; 5] = [
+    &["wal"],
+    &["wal"],
+    &["delete", "truncate", "persist"],
+    &["delete", "truncate", "persist", "memory"],
+    &["memory", "off"],
+];
+
+/// The settings of the programs on one node.
+#[derive(Debug)]
+struct ProgramSettings {
+    journal_mode: &'static str,
+    is_exclusive: bool,
+    syncs: bool,
+}
+
+impl ProgramSettings {
+    fn draw(rng: &mut SeededRng, journal_modes: &[&'static str]) -> Self {
+        let mut settings = Self {
+            journal_mode: journal_modes[rng.below(journal_modes.len())],
+            is_exclusive: rng.one_in(3),
+            syncs: !rng.one_in(4),
+        };
+        // Nothing would tell the end of a transaction, so the database would wait until the program ends.
+        settings.syncs |= settings.is_exclusive && !settings.has_journal();
+        settings
+    }
+
+    fn has_journal(&self) -> bool {
+        !["memory", "off"].contains(&self.journal_mode)
+    }
+}
+
+#[derive(Debug)]
+struct SequenceSettings {
+    is_wal: bool,
+    size: usize,
+    /// Each transaction also writes the attached database `other.db`.
+    attaches: bool,
+    programs: [ProgramSettings; NODES],
+}
+
+impl SequenceSettings {
+    fn draw(rng: &mut SeededRng) -> Self {
+        let journal_modes = JOURNAL_MODES[rng.below(JOURNAL_MODES.len())];
+        Self {
+            is_wal: journal_modes == ["wal"],
+            size: SIZES[rng.below(SIZES.len())],
+            attaches: rng.one_in(3),
+            programs: [(); NODES].map(|()| ProgramSettings::draw(rng, journal_modes)),
+        }
+    }
+
+    /// Returns the names of the databases in SQL, and the stems of their files.
+    fn list_databases(&self) -> &'static [(&'static str, &'static str)] {
+        &[("main", "app"), ("o", "other")][..=usize::from(self.attaches)]
+    }
+
+    /// Repeats a statement for each database, whose name replaces `DB`.
+    fn for_each_database(&self, statement: &str, separator: &str) -> String {
+        let databases = self.list_databases().iter();
+        Vec::from_iter(databases.map(|(name, _)| statement.replace("DB", name))).join(separator)
+    }
+}
 
 struct DatabaseSequence {
     rng: SeededRng,
     sessions: [Option<SqliteSession>; NODES],
     nodes: Vec<RunningNode>,
     net: TestNetwork,
-    is_wal: bool,
-    is_large: bool,
+    settings: SequenceSettings,
     /// The first nodes write, and the others only read.
     writers: usize,
     rows: BTreeSet<usize>,
@@ -33,34 +99,27 @@ struct DatabaseSequence {
 impl DatabaseSequence {
     fn step(&mut self) {
         let node: usize = self.rng.below(NODES);
-        match self.rng.below(16_u8) {
-            0..=4 => {
-                let writer = self.rng.below(self.writers);
-                self.insert(writer);
-            }
-            5..=7 => self.read(node),
+        let writer = self.rng.below(self.writers);
+        match self.rng.below(17_u8) {
+            0..=4 => self.insert(writer),
+            5..=7 => drop(self.read(node)),
             8 => drop(self.run(node, "pragma wal_checkpoint(truncate)")),
             9 | 10 if self.sessions[node].is_none() => {
-                eprintln!("n{node} connects");
-                self.sessions[node] = Some(SqliteSession::open(&self.nodes[node].at("app.db")));
+                self.connect(node);
                 self.read(node);
             }
             9 | 10 => self.close(node),
-            11 => {
-                eprintln!("the programs of n{node} die");
-                self.sessions[node] = None;
-            }
+            11 => self.kill(node),
             12 => {
                 // A node that is cut off can open a large file only if it has the content.
-                if self.is_large {
+                if self.settings.size == SIZES[2] {
                     self.settle();
                 }
-                eprintln!("n{node} is cut off");
-                self.net
-                    .allow_only(|one, other| (one == node + 1) == (other == node + 1));
+                self.cut_off(node);
             }
             13 => self.net.heal(),
-            14 => self.nodes[node].wait_committed(),
+            14 => commit(&self.nodes[node]),
+            15 => self.run_long_transaction(writer, node),
             _ => {
                 self.settle();
                 self.check_readers();
@@ -68,44 +127,121 @@ impl DatabaseSequence {
         }
     }
 
-    /// Runs statements that print one line, in the node's connection or else in a program of their own.
-    fn run(&mut self, node: usize, statements: &str) -> Option<String> {
-        eprintln!("n{node}: {statements}");
-        let Some(session) = &mut self.sessions[node] else {
-            let mut session = SqliteSession::open(&self.nodes[node].at("app.db"));
-            let answer = session.ask(statements);
-            session.close();
-            return self.check_answer(answer);
-        };
-        let answer = session.ask(statements);
-        if answer.is_empty() {
-            self.sessions[node] = None;
+    fn connect(&mut self, node: usize) {
+        let program = &self.settings.programs[node];
+        let mut statements = Vec::new();
+        if program.is_exclusive {
+            statements.push("pragma locking_mode=exclusive".to_owned());
         }
-        self.check_answer(answer)
+        if self.settings.attaches {
+            statements.push(format!(
+                "attach '{}' as o",
+                self.nodes[node].at("other.db").display()
+            ));
+        }
+        statements.push(format!("pragma journal_mode={}", program.journal_mode));
+        statements.push(
+            self.settings
+                .for_each_database("pragma DB.cache_size=5", "; "),
+        );
+        if !program.syncs {
+            statements.push(
+                self.settings
+                    .for_each_database("pragma DB.synchronous=off", "; "),
+            );
+        }
+        eprintln!("n{node} connects");
+        self.sessions[node] = try_connect(&self.nodes[node], &statements.join("; "));
     }
 
-    /// A connection fails only if the version that it has read loses a conflict.
-    fn check_answer(&self, answer: String) -> Option<String> {
-        assert!(!answer.is_empty() || self.writers > 1, "SQLite has failed");
-        Some(answer).filter(|answer| !answer.is_empty())
+    /// Runs statements that print one line, in the node's connection or else in a program of their own.
+    fn run(&mut self, node: usize, statements: &str) -> Option<String> {
+        let is_temporary = self.sessions[node].is_none();
+        if is_temporary {
+            self.connect(node);
+        }
+        eprintln!("n{node}: {statements}");
+        let answer = self.sessions[node]
+            .as_mut()
+            .map(|session| session.ask(statements));
+        let answer = answer.filter(|answer| !answer.is_empty());
+        // A connection fails only if the version that it has read loses a conflict.
+        assert!(answer.is_some() || self.writers > 1, "SQLite has failed");
+        if is_temporary || answer.is_none() {
+            self.close(node);
+        }
+        answer
     }
 
     fn insert(&mut self, node: usize) {
         let row = self.rng.below(1_000_000_000);
-        let statements = format!(
-            "begin; insert into t values({row}); update filler set data=randomblob(1000) where rowid % 97 = {row} % 97;
-             commit; select 'done'"
+        let change = format!(
+            "insert into DB.t values({row}); update DB.filler set data=randomblob(length(data)) where rowid % 97 = {row} % 97"
         );
-        if self.run(node, &statements).is_some() {
+        let changes = self.settings.for_each_database(&change, "; ");
+        if self
+            .run(node, &format!("begin; {changes}; commit; select 'done'"))
+            .is_some()
+        {
             self.rows.insert(row);
         }
     }
 
-    fn read(&mut self, node: usize) {
-        let count = self.run(node, COUNT);
-        if self.writers == 1 && node == 0 {
-            assert_eq!(count, Some(self.rows.len().to_string()), "on the writer");
+    /// Lets the nodes meet during a transaction that has written the database, and often cuts `other` off before its end.
+    fn run_long_transaction(&mut self, writer: usize, other: usize) {
+        self.settle();
+        if self.sessions[writer].is_none() {
+            self.connect(writer);
         }
+        let row = self.rng.below(1_000_000_000);
+        let change = format!(
+            "insert into DB.t values({row}); update DB.filler set data=randomblob(900 + {row} % 100)"
+        );
+        let changes = self.settings.for_each_database(&change, "; ");
+        if self.sessions[writer].is_none()
+            || self
+                .run(writer, &format!("begin; {changes}; select 'begun'"))
+                .is_none()
+        {
+            return;
+        }
+
+        let has_journal = self.settings.programs[writer].has_journal();
+        if has_journal {
+            self.settle();
+        } else {
+            assert!(!self.nodes[writer].try_cli(&["sync"]).status.success());
+        }
+        if !self.rng.one_in(3) {
+            self.cut_off(other);
+        }
+        // Without a journal, a program that dies leaves a damaged database on any disk.
+        if has_journal && self.rng.one_in(4) {
+            self.kill(writer);
+        } else {
+            self.run(writer, "commit; select 'done'")
+                .expect("the lock is held");
+            self.rows.insert(row);
+        }
+        commit(&self.nodes[writer]);
+        self.read(other);
+    }
+
+    /// Returns the number of rows in each database, and checks that no transaction is half done.
+    fn read(&mut self, node: usize) -> Option<String> {
+        let count = "iif((select count(distinct length(data)) from DB.filler) = 1, (select count(*) from DB.t), 'torn')";
+        let statement = format!("select {}", self.settings.for_each_database(count, ", "));
+        let counts = self.run(node, &statement)?;
+        assert!(!counts.contains("torn"), "on n{node}");
+        if self.writers == 1 && node == 0 {
+            assert_eq!(counts, self.format_counts(), "on the writer");
+        }
+        Some(counts)
+    }
+
+    fn format_counts(&self) -> String {
+        self.settings
+            .for_each_database(&self.rows.len().to_string(), "|")
     }
 
     fn close(&mut self, node: usize) {
@@ -115,9 +251,21 @@ impl DatabaseSequence {
         }
     }
 
+    fn kill(&mut self, node: usize) {
+        eprintln!("the programs of n{node} die");
+        self.sessions[node] = None;
+    }
+
+    fn cut_off(&self, node: usize) {
+        eprintln!("n{node} is cut off");
+        self.net
+            .allow_only(|one, other| (one == node + 1) == (other == node + 1));
+    }
+
     fn settle(&self) {
         eprintln!("the nodes meet");
         self.net.heal();
+        self.nodes.iter().for_each(commit);
         converge(&self.nodes);
         for node in &self.nodes {
             node.cli(&["sync", "--timeout", "90s"]);
@@ -126,8 +274,9 @@ impl DatabaseSequence {
 
     fn check_readers(&mut self) {
         for node in 1..NODES {
-            if self.writers == 1 && !(self.is_wal && self.sessions[node].is_some()) {
-                assert_eq!(self.run(node, COUNT), Some(self.rows.len().to_string()));
+            let keeps_lock = self.settings.is_wal || self.settings.programs[node].is_exclusive;
+            if self.writers == 1 && !(keeps_lock && self.sessions[node].is_some()) {
+                assert_eq!(self.read(node), Some(self.format_counts()));
             }
         }
     }
@@ -139,52 +288,64 @@ impl DatabaseSequence {
             // Opening a database in the folder would change what the next node shows.
             let copy = scratch.join(node.name());
             net::sh(&format!(
-                "mkdir {1}; cp {0}/app* {1}",
+                "mkdir {1}; cp {0}/*.db* {1}",
                 node.dir().display(),
                 copy.display()
             ));
-            let paths = std::fs::read_dir(&copy).expect("read");
-            let mut paths = Vec::from_iter(paths.map(|entry| entry.expect("read").path()));
-            let listing = format!("{paths:?}");
-            paths.retain(|path| path.extension().is_some_and(|ending| ending == "db"));
-
-            let mut found = BTreeSet::new();
-            for path in &paths {
-                assert_eq!(sqlite(path, "pragma integrity_check"), "ok", "{listing}");
-                let rows = sqlite(path, "select x from t");
-                found.extend(rows.lines().map(|row| row.parse::<usize>().expect("a row")));
+            let listing = names(&copy);
+            for (_, stem) in self.settings.list_databases() {
+                let is_version = |name: &&String| {
+                    name.starts_with(stem) && name.rsplit('.').next() == Some("db")
+                };
+                let mut found = BTreeSet::new();
+                for name in listing.iter().filter(is_version) {
+                    assert_eq!(
+                        sqlite(&copy.join(name), "pragma integrity_check"),
+                        "ok",
+                        "{name} in {listing:?}"
+                    );
+                    let rows = sqlite(&copy.join(name), "select x from t");
+                    found.extend(rows.lines().map(|row| row.parse::<usize>().expect("a row")));
+                }
+                assert!(found.is_superset(&self.rows), "{found:?} in {listing:?}");
+                assert!(self.writers > 1 || found == self.rows);
             }
-            assert!(found.is_superset(&self.rows), "{found:?} in {listing}");
+
+            assert_copies_are_listed(node);
             if self.writers == 1 {
-                assert_eq!(found, self.rows);
-                assert!(!listing.contains(".conflict-"), "{listing}");
                 assert_no_conflicts(node);
+                assert!(!status_text(node).contains(".db"), "{}", status_text(node));
             }
         }
+        assert_resolving_removes_all_copies(&self.nodes);
     }
 }
 
-fn run_sequences(mode: &str, writers: usize) {
+fn run_sequences(writers: usize) {
     let first_seed = read_seed("CELLFS_TEST_DATABASE_SEED");
-    let count = rounds("CELLFS_TEST_DATABASE_SEQUENCES", 1);
+    let count = rounds("CELLFS_TEST_DATABASE_SEQUENCES", 2);
     for seed in (first_seed..).take(count) {
-        // One seed gives the four tests all three sizes.
-        let variant = writers + usize::from(mode == "wal");
-        let size = SIZES[(usize::try_from(seed % 3).expect("small") + variant) % SIZES.len()];
-        eprintln!("seed {seed}: journal mode {mode}, {writers} writers, {size} KiB");
+        // The two tests draw different settings from one seed.
+        let mut rng = SeededRng::new(seed.wrapping_mul(2).wrapping_add(writers as u64));
+        let settings = SequenceSettings::draw(&mut rng);
+        eprintln!("seed {seed}: {writers} writers, {settings:?}");
         let lab = TestCluster::new();
         let net = TestNetwork::bridge(NODES);
+        let nodes = net::cell(&net, &lab);
+        let mode = if settings.is_wal { "wal" } else { "delete" };
+        for (_, stem) in settings.list_databases() {
+            create_named_database(&nodes[0], &format!("{stem}.db"), mode, settings.size);
+        }
+
         let mut sequence = DatabaseSequence {
-            rng: SeededRng::new(seed),
+            rng,
             sessions: Default::default(),
-            nodes: net::cell(&net, &lab),
+            nodes,
             net,
-            is_wal: mode == "wal",
-            is_large: size == SIZES[2],
+            settings,
             writers,
             rows: BTreeSet::new(),
         };
-        create_database(&sequence.nodes[0], mode, size);
         sequence.settle();
         (0..STEPS).for_each(|_| sequence.step());
         assert!(!sequence.rows.is_empty());
@@ -196,30 +357,14 @@ fn run_sequences(mode: &str, writers: usize) {
 #[needs::namespaces]
 #[needs::programs("sqlite3")]
 #[test]
-fn one_writer_in_rollback_mode_keeps_all_rows_without_a_conflict() {
-    run_sequences("delete", 1);
+fn one_writer_keeps_all_rows_without_a_conflict() {
+    run_sequences(1);
 }
 
 #[needs::fuse]
 #[needs::namespaces]
 #[needs::programs("sqlite3")]
 #[test]
-fn one_writer_in_wal_mode_keeps_all_rows_without_a_conflict() {
-    run_sequences("wal", 1);
-}
-
-#[needs::fuse]
-#[needs::namespaces]
-#[needs::programs("sqlite3")]
-#[test]
-fn two_writers_in_rollback_mode_lose_no_row() {
-    run_sequences("delete", 2);
-}
-
-#[needs::fuse]
-#[needs::namespaces]
-#[needs::programs("sqlite3")]
-#[test]
-fn two_writers_in_wal_mode_lose_no_row() {
-    run_sequences("wal", 2);
+fn two_writers_lose_no_row() {
+    run_sequences(2);
 }

@@ -4,22 +4,25 @@
 //!
 //! - Remote versions wait, so the program never sees another node's journal beside the database.
 //! - Commits take all files together and between two transactions. A new transaction waits meanwhile.
-//!   A transaction that outlasts `TRANSACTION_PATIENCE` is taken unfinished, together with its journal.
+//!   A transaction that outlasts `TRANSACTION_PATIENCE` is taken unfinished, together with its journal, unless
+//!   `unfinished.rs` finds that other nodes could not take it back.
 //! - Each such commit gives all files a new version. [`cellfs_model::merge::databases`] pairs the files by version.
 //! - The commit is marked as idle if the programs have only read; `activity.rs` decides that.
 //!
 //! Ordered directories need no such handling. Threads: any, under the lock of the inode table.
 
 mod activity;
+mod logs;
+mod unfinished;
 
 use std::time::{Duration, Instant};
 
-use cellfs_base::clock;
-use cellfs_base::id::{FileId, NodeId};
+use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_base::stamp::Stamp;
+use cellfs_model::merge::databases::copies::DatabaseCopies;
 use cellfs_model::merge::databases::{SHARED_MEMORY, database_name, sidecar_names};
+use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::{self, VisibleEntry};
 
 use super::plan::{CommitFacts, CommitPlan, StayReason};
@@ -34,8 +37,6 @@ use crate::{Volume, VolumeResult};
 pub(super) const TRANSACTION_PATIENCE: Duration = Duration::from_secs(5);
 /// After a commit has held a writing program up, the database rests for this multiple of the delay.
 const REST_FACTOR: u32 = 9;
-/// A node stops counting as a writer of a database this long after its write.
-const WRITER_MS: u64 = 24 * 3600 * 1000;
 
 /// What a commit does with the files of the databases in use.
 #[derive(Debug, Default)]
@@ -74,6 +75,7 @@ impl InodeTable {
         database.progress.connections_at_lock = connections;
         self.databases.never_locked.remove(&ino);
         self.note_write_lock(ino, lock);
+        self.note_exclusive_lock(ino, lock);
     }
 
     fn sidecars_at(&self, dir: InodeNumber, database: &EntryName) -> Vec<InodeNumber> {
@@ -162,23 +164,24 @@ impl InodeTable {
 
     /// Returns whether a lock would begin a transaction while a commit needs the database at rest.
     pub fn must_pause(&self, ino: InodeNumber, request: &FileLock) -> bool {
-        let paused = self
-            .databases
-            .open
+        if !request.is_exclusive || request.family != LockFamily::Range {
+            return false;
+        }
+        let open = &self.databases.open;
+        let mut paused = open
             .iter()
             .filter(|(_, database)| database.paused_at.is_some());
-        let mut sets = paused.map(|(ino, database)| self.members_of(*ino, database));
-        let is_writing = |lock: &FileLock| lock.is_exclusive && lock.owner == request.owner;
-        request.is_exclusive
-            && request.family == LockFamily::Range
-            && sets
-                .find(|members| members.contains(&ino))
-                .is_some_and(|members| {
-                    !members
-                        .iter()
-                        .flat_map(|member| self.locks.on(*member))
-                        .any(is_writing)
-                })
+        let Some((main, database)) =
+            paused.find(|(main, database)| self.members_of(**main, database).contains(&ino))
+        else {
+            return false;
+        };
+
+        // The commit waits for the transactions of the partners too, and one of those may need this lock.
+        let partners = database.partners.iter().copied();
+        let files = self.members_of(*main, database).into_iter().chain(partners);
+        let mut locks = files.flat_map(|file| self.locks.on(file));
+        !locks.any(|lock| lock.is_exclusive && lock.owner == request.owner)
     }
 
     /// Returns whether the worker waits for the end of a lock.
@@ -228,7 +231,12 @@ impl InodeTable {
         changed.any(|id| database.sidecars.contains(&id))
     }
 
-    /// Ties the files of each changed database together, and gives them the reasons of the database.
+    fn is_database_changed(&self, ino: InodeNumber, database: &OpenDatabase) -> bool {
+        let members = self.members_of(ino, database);
+        members.iter().any(|member| self.is_dirty(*member)) || self.has_changed_sidecar(database)
+    }
+
+    /// Ties the files of each changed database and of its partners together, and gives them the reasons of the database.
     pub(super) fn add_database_facts(&self, facts: &mut CommitFacts, now: Instant) {
         for (ino, database) in &self.databases.open {
             let members = self.members_of(*ino, database);
@@ -236,13 +244,12 @@ impl InodeTable {
             let Some(main) = self.inodes.get(ino) else {
                 continue;
             };
-            let has_changed_sidecar = self.has_changed_sidecar(database);
-            if !has_changed_sidecar && !members.iter().any(|member| self.is_dirty(*member)) {
+            if !self.is_database_changed(*ino, database) {
                 continue;
             }
 
             // Once one file is due, the commit reads all of them as they are at that moment.
-            let is_due = has_changed_sidecar
+            let is_due = self.has_changed_sidecar(database)
                 || database.paused_at.is_some()
                 || inodes.iter().any(|inode| self.is_due(inode, now));
             for content in &mut facts.contents {
@@ -271,7 +278,17 @@ impl InodeTable {
                     .file_reasons
                     .push((main.id(), StayReason::Transaction));
             }
-            let ids = inodes.iter().map(|inode| inode.id());
+            let unfinished = self.find_unfinished(main, database);
+            facts
+                .file_reasons
+                .extend(unfinished.map(|reason| (main.id(), reason)));
+
+            let partners = database.partners.iter().filter_map(|partner| {
+                let is_changed =
+                    self.is_database_changed(*partner, self.databases.open.get(partner)?);
+                self.inodes.get(partner).filter(|_| is_changed)
+            });
+            let ids = inodes.iter().copied().chain(partners).map(VolumeInode::id);
             facts
                 .groups
                 .push(ids.chain(database.sidecars.iter().copied()).collect());
@@ -296,12 +313,16 @@ impl InodeTable {
             if !is_changed || ids.iter().any(|id| commit.held.contains(id)) {
                 if !is_changed && !is_in_transaction {
                     database.activity = DatabaseActivity::default();
+                    database.partners.clear();
                 }
                 let staying = Vec::from_iter(ids.iter().filter_map(|id| commit.staying.get(id)));
-                let awaits_transaction = is_changed
-                    && staying
-                        .iter()
-                        .all(|change| change.reason == StayReason::Transaction);
+                // Without a lock of its own, a database must not pause for a reason that can last.
+                let is_awaited = |reason: StayReason| {
+                    reason == StayReason::Transaction
+                        || is_in_transaction && reason.is_unfinished_transaction()
+                };
+                let awaits_transaction =
+                    is_changed && staying.iter().all(|change| is_awaited(change.reason));
                 if awaits_transaction {
                     database.paused_at.get_or_insert(now);
                 } else if database.paused_at.take().is_some() {
@@ -319,16 +340,19 @@ impl InodeTable {
                 .into_iter()
                 .any(|sidecar| !sidecar.shown.name.as_bytes().ends_with(SHARED_MEMORY));
             let activity = self.review_activity(*ino, database);
-            // A transaction that is taken unfinished goes on into the next commit.
-            database.activity = if is_in_transaction {
-                activity
+            if is_in_transaction {
+                database.activity = self.continue_activity(*ino, database, activity);
             } else {
-                DatabaseActivity::default()
-            };
+                database.activity = DatabaseActivity::default();
+                database.partners.clear();
+            }
+            let id = self.inodes.get(ino).map(VolumeInode::id);
             if activity.has_work {
-                self.note_written(*ino);
+                if let Some(id) = id {
+                    self.databases.written.put(id, ());
+                }
             } else if !written.is_empty() {
-                plan.idle.extend(self.inodes.get(ino).map(VolumeInode::id));
+                plan.idle.extend(id);
             }
             // A transaction can end with nothing but the deletion of its journal.
             let is_repeated = if written.is_empty() {
@@ -342,26 +366,6 @@ impl InodeTable {
         }
         self.databases.open = open;
         plan
-    }
-
-    fn note_written(&mut self, ino: InodeNumber) {
-        let Some(inode) = self.inodes.get(&ino) else {
-            return;
-        };
-        let dots = inode.shown.versions.iter().map(|version| version.content);
-        let earlier = dots
-            .filter(|dot| dot.branch != self.counters.branch && dot.seq > 0)
-            .max();
-        let stamp = earlier.map(|dot| Stamp {
-            branch: dot.branch,
-            seq: dot.seq,
-            ..Stamp::default()
-        });
-        let known = self
-            .databases
-            .written
-            .get_or_insert_mut(inode.id(), || None);
-        *known = stamp.or(*known);
     }
 
     /// Lets transactions begin again after a commit, and forgets the databases that are no longer in use. Returns
@@ -432,48 +436,37 @@ pub fn list_behind(volume: &Volume) -> Vec<VolumePath> {
     waiting.into_iter().map(|(path, _)| path).collect()
 }
 
-/// Lists the databases outside ordered directories that this node and another node have lately written.
+/// Lists the databases outside ordered directories that this node has written, and that have a conflict now.
 #[must_use]
-pub fn list_shared(volume: &Volume) -> Vec<(VolumePath, NodeId)> {
+pub fn list_contested(volume: &Volume) -> Vec<VolumePath> {
     let table = volume.lock();
-    let written = Vec::from_iter(
-        table
-            .databases
-            .written
-            .iter()
-            .map(|(id, stamp)| (*id, *stamp)),
-    );
+    let written = Vec::from_iter(table.databases.written.iter().map(|(id, ())| *id));
     let view = table.shared_view().clone();
-    let own_branch = table.counters.branch;
     drop(table);
+
     let src = volume.source(&view);
+    let state = &view.state;
     let directories = volume.ordered().directories();
-    let describe = |(id, replaced): (FileId, Option<Stamp>)| {
-        let record = view.state.record(src, id).ok()??;
-        let place = record.name_entry()?;
-        // Two nodes can also have created the database independently, as two different files.
-        let rivals = view.state.files_at(src, place.parent, &place.name).ok()?;
-        let records = rivals
-            .into_iter()
-            .filter_map(|rival| view.state.record(src, rival).ok()?);
-        let versions = records.flat_map(|record| {
-            let versions = record.content.into_iter();
-            versions.map(move |version| (record.id, version.stamp))
-        });
-        // A reader's version stands for the transaction that it has read.
-        let heads = versions
-            .chain(replaced.map(|stamp| (id, stamp)))
-            .filter(|(_, stamp)| stamp.branch != own_branch)
-            .filter_map(|(id, stamp)| volume.find_last_work(&view, id, stamp.dot(), &[]).ok()?)
-            .filter_map(|dot| volume.store.head_of(&view, dot));
-        let is_recent =
-            |stamp| clock::now_ms() < volume.commit_times().time_of(stamp).ms + WRITER_MS;
-        let other = { heads }.find(|head| head.node != volume.node() && is_recent(head.stamp))?;
-        let path = VolumePath::new(&path_in_state(src, &view.state, id).ok()??).ok()?;
-        (!directories
+    let find_contested = |id: FileId| {
+        let place = state.name_entry(src, id).ok()??;
+        let dirs = visible::unified_dir_ids(src, state, place.parent).ok()?;
+        let has_conflict = match &visible::entries_for_name(src, state, &dirs, &place.name).ok()?[..]
+        {
+            [] => false,
+            // Writers that have changed only their logs leave equal versions of the database.
+            [only] => {
+                let find_copies =
+                    || DatabaseCopies::find(IntentContext { src, state }, &dirs, &place.name);
+                only.versions.len() > 1
+                    && find_copies().is_ok_and(|copies| !copies.databases.is_empty())
+            }
+            _ => true,
+        };
+        let path = VolumePath::new(&path_in_state(src, state, id).ok()??).ok()?;
+        let is_ordered = directories
             .iter()
-            .any(|directory| path.starts_with(&directory.path)))
-        .then_some((path, other.node))
+            .any(|directory| path.starts_with(&directory.path));
+        (has_conflict && !is_ordered).then_some(path)
     };
-    written.into_iter().filter_map(describe).collect()
+    written.into_iter().filter_map(find_contested).collect()
 }

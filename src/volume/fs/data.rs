@@ -43,13 +43,20 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `IsDir`, or on a store error.
     pub fn read(&self, ino: InodeNumber, at: u64, len: u32) -> FsResult<Vec<u8>> {
-        let data = match self.volume.lock().inode(ino)? {
+        let table = self.volume.lock();
+        let data = match table.inode(ino)? {
             i if i.kind == FileKind::Dir => return Err(VolumeError::IsDir),
             i => i.data.clone(),
         };
-        self.volume
-            .large_files()
-            .retry_with_fetch(|| self.volume.read(&data, at, len))
+        let mask = table.databases.mask_of(ino);
+        drop(table);
+
+        let large = self.volume.large_files();
+        let mut bytes = large.retry_with_fetch(|| self.volume.read(&data, at, len))?;
+        if let Some(mask) = mask {
+            mask.apply(at, &mut bytes);
+        }
+        Ok(bytes)
     }
 
     /// Returns whether a change of the file would wait for a peer's commit.
@@ -146,6 +153,7 @@ impl VolumeFs {
             _ => self.write_to_memory(&mut table, ino, at, bytes)?,
         }
         self.mark_written(&mut table, ino)?;
+        table.note_database_write(ino, at);
         drop(table);
         // If the offset was outdated, this mount has cached the bytes in the wrong place.
         if at != offset {
@@ -447,6 +455,7 @@ impl VolumeFs {
         if table.inode(ino)?.kind != FileKind::File {
             return Err(VolumeError::IsDir);
         }
+        table.note_log_end(ino);
         // A passthrough file keeps the overlay file, and the binding covers the change.
         let passthrough = table.inode(ino)?.passthrough.is_some();
         if len > 0 || passthrough {
@@ -522,6 +531,7 @@ impl VolumeFs {
             table.detect_writes(ino);
             table.uncommitted.note_flush(ino);
             table.uncommitted.note_sync(ino);
+            table.databases.note_sync(ino);
             (table.inode(ino)?.data.clone(), self.volume.journal().last())
         };
         if let InodeContent::Overlay(s) = data {

@@ -449,6 +449,7 @@ impl VolumeFs {
                 table.waiting.note_close(ino, Instant::now());
             }
             if last {
+                table.databases.note_last_close(ino);
                 self.volume.end_read_passthrough(&mut table, ino);
                 // Keep the buffer of an earlier view's merge result, which is not on disk.
                 let has_stored_buffer = table.inode(ino).is_ok_and(|i| {

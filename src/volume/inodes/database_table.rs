@@ -5,9 +5,8 @@ use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::time::Instant;
 
-use cellfs_base::id::FileId;
+use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
-use cellfs_base::stamp::Stamp;
 use lru::LruCache;
 
 use super::inode::InodeNumber;
@@ -32,8 +31,6 @@ pub(crate) struct DatabaseActivity {
     pub(crate) has_work: bool,
     /// A program has locked the database while a log had content, and so may have applied the log.
     pub(crate) applies_log: bool,
-    /// A program has begun a checkpoint, which may empty the write-ahead log.
-    pub(crate) has_checkpoint: bool,
 }
 
 /// The thread that prepares a database for the next transaction.
@@ -80,6 +77,45 @@ impl CachedVersions {
     }
 }
 
+/// Alters the counters that programs read in a database's header, so that every connection drops its cache.
+///
+/// SQLite compares the counters only for equality, so the altered header describes the same database.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CounterMask([u8; 4]);
+
+impl CounterMask {
+    /// Where the header has the change counter, the counter of the schema, and the copy of the change counter that
+    /// vouches for the number of pages.
+    const OFFSETS: [u64; 3] = [24, 40, 92];
+
+    /// Returns a mask that differs between the versions of a database.
+    pub(crate) fn for_version(blob: &Oid) -> Self {
+        let mut mask = blob.as_bytes().first_chunk().copied().unwrap_or([0; 4]);
+        // Real counters are small, and the schema's counter is signed.
+        mask[0] = 0x40 | mask[0] & 0x1f;
+        Self(mask)
+    }
+
+    /// Returns whether a write at this offset can replace the counters.
+    pub(crate) fn is_overwritten_at(at: u64) -> bool {
+        at <= Self::OFFSETS[0]
+    }
+
+    /// Alters `bytes`, which were read at the offset `at`.
+    pub(crate) fn apply(self, at: u64, bytes: &mut [u8]) {
+        for start in Self::OFFSETS {
+            for (offset, addend) in (start..).zip(self.0) {
+                let index = offset
+                    .checked_sub(at)
+                    .and_then(|index| usize::try_from(index).ok());
+                if let Some(byte) = index.and_then(|index| bytes.get_mut(index)) {
+                    *byte = byte.wrapping_add(addend);
+                }
+            }
+        }
+    }
+}
+
 /// How far the open inode of a database has followed the versions of other nodes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DatabaseProgress {
@@ -89,8 +125,8 @@ pub(crate) struct DatabaseProgress {
     pub(crate) has_old_pages: bool,
     /// The kernel may still have another inode at the database's name.
     pub(crate) has_old_name: bool,
-    /// The inode has taken a version with an unfinished transaction, and no finished transaction since.
-    pub(crate) has_met_journal: bool,
+    /// Set while connections could take the inode's version for one that they have cached.
+    pub(crate) mask: Option<CounterMask>,
     /// How many connections the inode had at its last lock, if it was locked since it took a version.
     pub(crate) connections_at_lock: Option<u32>,
     /// What connections may have cached before that.
@@ -110,6 +146,10 @@ pub(crate) struct OpenDatabase {
     /// The journals and logs since the last commit. Their deletion must not be committed alone.
     pub(crate) sidecars: BTreeSet<FileId>,
     pub(crate) activity: DatabaseActivity,
+    /// The holder of the lock has written pages that no journal on the disk can take back, and has not synced them.
+    pub(crate) has_unlogged_writes: bool,
+    /// The databases that a program has locked for writing together with this one, since the last commit.
+    pub(crate) partners: BTreeSet<InodeNumber>,
     pub(crate) progress: DatabaseProgress,
 }
 
@@ -123,6 +163,8 @@ impl OpenDatabase {
             rests_until: Instant::now(),
             sidecars: BTreeSet::new(),
             activity: DatabaseActivity::default(),
+            has_unlogged_writes: false,
+            partners: BTreeSet::new(),
             progress: DatabaseProgress::default(),
         }
     }
@@ -134,9 +176,29 @@ pub(crate) struct DatabaseTable {
     pub(crate) open: HashMap<InodeNumber, OpenDatabase>,
     /// The open files that another node has changed before any lock. One may be a connection without a statement.
     pub(crate) never_locked: HashSet<InodeNumber>,
-    /// The databases that this node has written. The value is the latest version from another run that a write
-    /// replaced.
-    pub(crate) written: LruCache<FileId, Option<Stamp>>,
+    /// The databases that this node has written.
+    pub(crate) written: LruCache<FileId, ()>,
+}
+
+impl DatabaseTable {
+    /// Returns the mask for the reads of an inode.
+    pub(crate) fn mask_of(&self, ino: InodeNumber) -> Option<CounterMask> {
+        self.open.get(&ino)?.progress.mask
+    }
+
+    /// Notes that no connection has cached anything of an inode any more.
+    pub(crate) fn note_last_close(&mut self, ino: InodeNumber) {
+        if let Some(database) = self.open.get_mut(&ino) {
+            database.progress.mask = None;
+        }
+    }
+
+    /// Notes an `fsync`. SQLite syncs a database only when a transaction has written all its pages.
+    pub(crate) fn note_sync(&mut self, ino: InodeNumber) {
+        if let Some(database) = self.open.get_mut(&ino) {
+            database.has_unlogged_writes = false;
+        }
+    }
 }
 
 impl Default for DatabaseTable {
@@ -152,6 +214,20 @@ impl Default for DatabaseTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_mask_alters_the_same_bytes_however_they_are_read() {
+        let mask = CounterMask([1, 2, 3, 4]);
+        let mut whole = [0; 100];
+        mask.apply(0, &mut whole);
+        assert_eq!(whole.iter().filter(|byte| **byte != 0).count(), 12);
+        assert_eq!(whole[24..28], whole[92..96]);
+        let mut pieces = [0; 100];
+        for (at, piece) in (0..).step_by(5).zip(pieces.chunks_mut(5)) {
+            mask.apply(at, piece);
+        }
+        assert_eq!(pieces, whole);
+    }
 
     #[test]
     fn only_a_sole_connection_can_go_back_to_an_earlier_version() {

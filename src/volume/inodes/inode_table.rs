@@ -437,7 +437,7 @@ impl InodeTable {
     /// Records a local unlink of an inode's primary name. After the last name is gone, the content
     /// stays only for open handles.
     pub fn mark_removed(&mut self, ino: InodeNumber, now: i64) {
-        self.note_log_removal(ino);
+        self.note_log_end(ino);
         if let Some(i) = self.inodes.get_mut(&ino) {
             if i.has_other_names() {
                 if let Some((dir, name)) = i.place.clone() {

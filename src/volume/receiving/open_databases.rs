@@ -4,22 +4,24 @@
 //! no lock between transactions, and checks its cache against the database's change counter when it begins the next.
 //! A connection in WAL mode holds a lock from its first transaction on, so its database waits until it is closed.
 //!
-//! Invariants: an inode changes only while it has no lock, and only to a version whose counter makes SQLite drop its
-//! cache. No lock is granted until the kernel has dropped the old pages. Threads: the volume's and the mounts', under
+//! Invariants: an inode changes only while it has no lock, and only if the counter that programs then read makes SQLite
+//! drop its cache. No lock is granted until the kernel has dropped the old pages. Threads: the volume's and the mounts', under
 //! the table's lock; `vol-database` while a lock waits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cellfs_base::name::EntryName;
-use cellfs_model::merge::databases::{SHARED_MEMORY, database_name, sidecar_names};
+use cellfs_model::merge::databases::{DATABASE_MAGIC, SHARED_MEMORY, database_name, sidecar_names};
 use cellfs_model::merge::diff::ChangedName;
 use cellfs_model::merge::visible::{self, EntryRole, VisibleEntry};
 use cellfs_model::record::model::FileKind;
 
 use crate::error::VolumeError;
 use crate::history::view::View;
-use crate::inodes::database_table::{CachedVersions, CatchUpStage, DatabaseProgress, OpenDatabase};
+use crate::inodes::database_table::{
+    CachedVersions, CatchUpStage, CounterMask, DatabaseProgress, OpenDatabase,
+};
 use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;
@@ -28,7 +30,6 @@ use crate::{Volume, VolumeResult};
 /// Every database consists of pages of a multiple of this size.
 const PAGE_BYTES_MIN: u64 = 512;
 const HEADER_BYTES: u32 = 40;
-const MAGIC: &[u8] = b"SQLite format 3\0";
 
 /// The start of a file that may be a database, according to SQLite's file format.
 #[derive(Debug)]
@@ -45,11 +46,17 @@ impl DatabaseHeader {
 
     /// Returns false for other files, and for an encrypted database.
     fn has_magic(&self) -> bool {
-        self.0.starts_with(MAGIC)
+        self.0.starts_with(DATABASE_MAGIC)
     }
 
     fn is_in_wal_mode(&self) -> bool {
         self.has_magic() && self.0.get(18) == Some(&2)
+    }
+
+    /// Returns whether programs may read the header with a [`CounterMask`]. An extension that reserves bytes of each page
+    /// may keep a checksum there, and a write-ahead log has headers of its own.
+    fn can_be_masked(&self) -> bool {
+        self.has_magic() && !self.is_in_wal_mode() && self.0.get(20) == Some(&0)
     }
 
     /// Returns the bytes that SQLite compares before it trusts its cache. They start with the change counter.
@@ -63,8 +70,8 @@ impl DatabaseHeader {
         u32::from_be_bytes(bytes.unwrap_or_default())
     }
 
-    /// Returns whether every connection notices the change from `old`. Two nodes that write concurrently count alike,
-    /// and a connection that mixed their pages would damage the database.
+    /// Returns whether every connection notices the change from `old`. A writer that keeps its lock counts only its first
+    /// transaction, and concurrent writers count alike. A connection that mixed their pages would damage the database.
     fn is_noticed_after(&self, old: &Self, cached: CachedVersions) -> bool {
         if self.has_magic() {
             !cached.may_include(self.counter())
@@ -110,10 +117,41 @@ pub(crate) fn recognize_open_files(volume: &Volume, table: &mut InodeTable) {
     for ino in Vec::from_iter(open.map(|inode| inode.ino)) {
         recognize(volume, table, ino);
         // Nothing is known about the versions that the connections have cached.
+        let mask = find_mask_after_restart(volume, table, ino);
         update_progress(table, ino, |progress| {
             progress.connections_at_lock = Some(u32::MAX);
+            progress.mask = mask;
+            progress.has_old_pages |= mask.is_some();
         });
+        if let Some(inode) = table.inodes.get_mut(&ino).filter(|_| mask.is_some()) {
+            inode.pages = PageCacheState::Old;
+        }
     }
+}
+
+/// Returns a mask if the previous process may have had one, which is so for a version from another node.
+fn find_mask_after_restart(
+    volume: &Volume,
+    table: &InodeTable,
+    ino: InodeNumber,
+) -> Option<CounterMask> {
+    table.databases.open.get(&ino)?;
+    let inode = table.inodes.get(&ino)?;
+    let is_written =
+        table.is_dirty(ino) || table.locks.on(ino).iter().any(|lock| lock.is_exclusive);
+    if is_written
+        || inode.passthrough.is_some()
+        || !DatabaseHeader::read(volume, &inode.data)
+            .ok()?
+            .can_be_masked()
+    {
+        return None;
+    }
+    let author = volume
+        .store
+        .head_of(&table.view, inode.shown.versions.first()?.content);
+    let is_own = author.is_some_and(|head| head.node == volume.node());
+    (!is_own).then(|| CounterMask::for_version(&inode.shown.blob))
 }
 
 fn recognize(volume: &Volume, table: &mut InodeTable, ino: InodeNumber) {
@@ -245,6 +283,21 @@ fn has_hot_journal(volume: &Volume, table: &InodeTable, ino: InodeNumber) -> Vol
     Ok(false)
 }
 
+/// Returns whether the view shows the content of an inode as a conflict copy.
+fn has_lost_conflict(
+    volume: &Volume,
+    table: &InodeTable,
+    inode: &VolumeInode,
+) -> VolumeResult<bool> {
+    let Some((dir, name)) = &inode.place else {
+        return Ok(false);
+    };
+    let view = &table.view;
+    let dirs = &table.inode(*dir)?.shown.dirs;
+    let entries = visible::entries_for_name(volume.source(view), &view.state, dirs, name)?;
+    Ok(entries.iter().any(|entry| entry.blob == inode.shown.blob))
+}
+
 fn update_progress(
     table: &mut InodeTable,
     ino: InodeNumber,
@@ -286,20 +339,21 @@ fn follow_database(
         }
     };
 
-    // A journal takes the database back to its last finished transaction, which the counter already describes.
-    let has_journal = has_hot_journal(volume, table, ino)?;
     let known = table.databases.open.get(&ino);
     let progress = known.map(|database| database.progress).unwrap_or_default();
-    let is_rolled_back =
-        (has_journal || progress.has_met_journal) && new.counter() == old.counter();
     let cached = match progress.connections_at_lock {
         Some(connections) => progress.cached.after_lock(old.counter(), connections),
         None => progress.cached,
     };
     // A connection in WAL mode that holds no lock has cached nothing.
-    if !(old.is_in_wal_mode() || new.is_noticed_after(&old, cached) || is_rolled_back) {
+    let is_noticed = old.is_in_wal_mode() || new.is_noticed_after(&old, cached);
+    // A program whose rows have gone to a conflict copy had better fail than go on without them.
+    if !is_noticed && (!new.can_be_masked() || has_lost_conflict(volume, table, inode)?) {
         return Ok(false);
     }
+    // A rollback can take the counter back to one that a connection has cached.
+    let needs_mask = !is_noticed || new.can_be_masked() && has_hot_journal(volume, table, ino)?;
+    let mask = needs_mask.then(|| CounterMask::for_version(&next.blob));
 
     let inode = table.inode_mut(ino)?;
     inode.data = data;
@@ -315,7 +369,7 @@ fn follow_database(
         progress.has_old_pages = true;
         progress.connections_at_lock = None;
         progress.cached = cached;
-        progress.has_met_journal = has_journal || is_rolled_back;
+        progress.mask = mask;
     });
     Ok(true)
 }

@@ -154,7 +154,7 @@ impl OrderingService {
             .list()
             .into_iter()
             .find(|folder| folder.volume == volume.name().as_str());
-        let shared = databases::list_shared(volume).into_iter().map(|(path, other)| {
+        let contested = databases::list_contested(volume).into_iter().map(|path| {
             let mut names = path.names();
             names.pop();
             let dir = VolumePath::from_names(&names);
@@ -164,9 +164,8 @@ impl OrderingService {
 None => format!("--volume {name} {}", dir.for_shell()),
             };
             format!(
-                "volume {name}: this node and {} both write the database {path}, but its locks hold on one node only, \
-                 so their transactions conflict. To share it safely, close it and run: cellfs order {dir}",
-                self.members.name_of(other)
+                "volume {name}: the database {path} has a conflict, because its locks hold on one node only; see: cellfs \
+                 conflicts. To write it on several nodes at once, close it and run: cellfs order {dir}"
             )
         });
         let behind = databases::list_behind(volume).into_iter().map(|path| {
@@ -179,7 +178,7 @@ None => format!("--volume {name} {}", dir.for_shell()),
         let aside = (count > 0).then(|| {
             format!("volume {name}: unaccepted changes of an ordered directory were set aside; see: cellfs conflicts")
         });
-        shared
+        contested
             .chain(behind)
             .chain(aside)
             .chain(self.describe_local_paths(volume))

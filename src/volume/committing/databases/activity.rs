@@ -1,7 +1,8 @@
 //! Tells the transactions of a SQLite database from the writes that a reader causes.
 //!
-//! A reader can apply a write-ahead log to the database, empty or delete that log, and roll back the journal of a
-//! program that died. It never writes content to a log, and never takes the lock that announces a transaction.
+//! A reader can apply a write-ahead log to the database, or roll back the journal of a program that died. It then ends
+//! that log in the way of its own journal mode. It never writes a transaction to a log, and writes the database only
+//! from a log that it has found.
 //!
 //! Invariant: every write that these rules do not explain counts as work. Threads: any, under the lock of the inode
 //! table.
@@ -9,32 +10,41 @@
 use cellfs_base::name::EntryName;
 use cellfs_model::merge::databases::{SHARED_MEMORY, database_name};
 
-use crate::inodes::database_table::{DatabaseActivity, OpenDatabase};
-use crate::inodes::inode::{InodeNumber, VolumeInode};
+use super::logs::DatabaseLog;
+use crate::inodes::database_table::{CounterMask, DatabaseActivity, OpenDatabase};
+use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::locks::{FileLock, LockFamily};
 
 /// The byte of a database that SQLite locks before it writes a rollback journal.
 const RESERVED_BYTE: u64 = 0x4000_0001;
+/// The first byte of the range that SQLite locks exclusively before it writes a database.
+pub(super) const EXCLUSIVE_BYTE: u64 = 0x4000_0002;
 /// The byte of the shared memory that SQLite locks during a checkpoint.
 const CHECKPOINT_BYTE: u64 = 121;
 
-fn locks_exclusively(lock: &FileLock, byte: u64) -> bool {
+pub(super) fn locks_exclusively(lock: &FileLock, byte: u64) -> bool {
     lock.is_exclusive && lock.family == LockFamily::Range && (lock.start..=lock.end).contains(&byte)
 }
 
-/// Returns whether the uncommitted writes to a log are a transaction.
-fn has_transaction(log: &VolumeInode, activity: DatabaseActivity) -> bool {
-    let had_content = !log.shown.blob.is_null() && !log.shown.blob.is_empty_blob();
-    !log.data.is_empty() || had_content && !activity.has_checkpoint
-}
-
 impl InodeTable {
+    pub(super) fn is_byte_locked(&self, ino: InodeNumber, byte: u64) -> bool {
+        let mut locks = self.locks.on(ino).iter();
+        locks.any(|lock| locks_exclusively(lock, byte))
+    }
+
     /// Notes a lock on a database.
     pub(super) fn note_write_lock(&mut self, ino: InodeNumber, lock: &FileLock) {
+        // `BEGIN IMMEDIATE` takes this lock without any write, so it counts only where the node may miss the writes. That
+        // is so with passthrough, and after a restart, which hands the locks of a transaction over as one range.
+        let is_unobserved = lock.start < lock.end
+            || self
+                .inodes
+                .get(&ino)
+                .is_some_and(|inode| inode.passthrough.is_some());
         if lock.is_exclusive {
             self.update_activity(ino, |activity, has_log| {
-                activity.has_work |= locks_exclusively(lock, RESERVED_BYTE);
+                activity.has_work |= is_unobserved && locks_exclusively(lock, RESERVED_BYTE);
                 activity.applies_log |= has_log;
             });
         }
@@ -51,24 +61,54 @@ impl InodeTable {
             && name.as_bytes().ends_with(SHARED_MEMORY)
             && let Some(ino) = database_name(name).and_then(|name| self.bound_inode(dir, &name))
         {
-            self.update_activity(ino, |activity, has_log| {
-                activity.has_checkpoint = true;
-                activity.applies_log |= has_log;
-            });
+            self.update_activity(ino, |activity, has_log| activity.applies_log |= has_log);
         }
     }
 
-    /// Notes the writes to a file before it loses its name, if the file is a log.
-    pub(crate) fn note_log_removal(&mut self, log: InodeNumber) {
+    /// Notes a write at the offset `at` of a file, if the file is a database. A program that keeps its lock announces no
+    /// transaction, so the state of the logs during each write decides.
+    pub(crate) fn note_database_write(&mut self, ino: InodeNumber, at: u64) {
+        let Some(database) = self.databases.open.get(&ino) else {
+            return;
+        };
+        let log = self.logs_of(ino, database).find(|log| log.may_be_live());
+        let is_from_log = database.activity.applies_log
+            && log.is_some_and(|log| {
+                !(log.is_dirty || log.is_journal() && self.is_byte_locked(ino, RESERVED_BYTE))
+            });
+        let is_logged = is_from_log || log.is_some_and(DatabaseLog::is_live);
+
+        let Some(database) = self.databases.open.get_mut(&ino) else {
+            return;
+        };
+        database.activity.has_work |= !is_from_log;
+        database.has_unlogged_writes |= !is_logged;
+        if database.progress.mask.is_some() && CounterMask::is_overwritten_at(at) {
+            if is_from_log {
+                // A rollback brings counters back that still need the mask, and the kernel has cached them without it.
+                database.progress.has_old_pages = true;
+            } else {
+                database.progress.mask = None;
+            }
+        }
+    }
+
+    /// Notes the writes to a file before it loses its name or its content, if the file is a log.
+    pub(crate) fn note_log_end(&mut self, log: InodeNumber) {
         if !self.databases.open.is_empty()
             && let Some((dir, name)) = self.inodes.get(&log).and_then(|log| log.place.as_ref())
             && let Some(ino) = database_name(name).and_then(|name| self.bound_inode(*dir, &name))
         {
-            self.update_activity(ino, |_, _| {});
+            // A log that is being removed is no longer among the database's files.
+            self.detect_writes(log);
+            let has_transaction = self
+                .log_at(log)
+                .is_some_and(DatabaseLog::has_new_transaction);
+            self.update_activity(ino, |activity, _| activity.has_work |= has_transaction);
         }
     }
 
-    /// Reviews the writes so far, and then calls `update` with whether a log has content.
+    /// Reviews the writes so far, and then calls `update` with whether a log may hold a transaction.
     fn update_activity(
         &mut self,
         ino: InodeNumber,
@@ -83,7 +123,7 @@ impl InodeTable {
             && let Some(mut database) = self.databases.open.remove(&ino)
         {
             database.activity = self.review_activity(ino, &database);
-            let has_log = self.logs_of(ino, &database).any(|log| !log.data.is_empty());
+            let has_log = self.logs_of(ino, &database).any(DatabaseLog::may_be_live);
             update(&mut database.activity, has_log);
             self.databases.open.insert(ino, database);
         }
@@ -102,19 +142,23 @@ impl InodeTable {
         let is_rewritten = self.is_dirty(ino) && !activity.applies_log;
         let is_logged = self
             .logs_of(ino, database)
-            .any(|log| self.is_dirty(log.ino) && has_transaction(log, activity));
+            .any(DatabaseLog::has_new_transaction);
         activity.has_work |= is_rewritten || is_logged;
         activity
     }
 
-    fn logs_of(
+    /// Returns the activity with which a database goes on after a commit that has taken it under a program's lock.
+    pub(super) fn continue_activity(
         &self,
         ino: InodeNumber,
         database: &OpenDatabase,
-    ) -> impl Iterator<Item = &VolumeInode> {
-        let sidecars = self.members_of(ino, database).into_iter().skip(1);
-        sidecars
-            .filter_map(|sidecar| self.inodes.get(&sidecar))
-            .filter(|sidecar| !sidecar.shown.name.as_bytes().ends_with(SHARED_MEMORY))
+        taken: DatabaseActivity,
+    ) -> DatabaseActivity {
+        let log = self.logs_of(ino, database).find(|log| log.may_be_live());
+        DatabaseActivity {
+            // Such a transaction can end with nothing but the end of its journal.
+            has_work: taken.has_work && log.is_some_and(DatabaseLog::is_journal),
+            applies_log: log.is_some(),
+        }
     }
 }

@@ -38,6 +38,10 @@ pub(crate) enum StayReason {
     DatabaseResting,
     /// A database is in a transaction; see [`crate::committing::databases`].
     Transaction,
+    /// A transaction has written pages of a database, and has no journal on the disk.
+    UnloggedTransaction,
+    /// The journal of a database names a super-journal, which SQLite would not find on another node.
+    SuperJournal,
     /// A program may write the file during its commit, and the file became due after such files were read.
     Unread,
     /// The commit has another version of the file, and can hold only one.
@@ -55,7 +59,13 @@ impl StayReason {
         matches!(
             self,
             Self::TooLarge | Self::Damaged | Self::ChangingTooFast | Self::NoRoom
-        )
+        ) || self.is_unfinished_transaction()
+    }
+
+    /// Returns whether a commit would give other nodes half a transaction.
+    #[must_use]
+    pub(crate) fn is_unfinished_transaction(self) -> bool {
+        matches!(self, Self::UnloggedTransaction | Self::SuperJournal)
     }
 
     /// Returns whether only another commit ends the reason, and no passing of time.
@@ -90,6 +100,14 @@ impl StayReason {
             Self::Hashing => "the file is being hashed",
             Self::DatabaseResting => "the database was committed a moment ago",
             Self::Transaction => "the database is in a transaction",
+            Self::UnloggedTransaction => {
+                "the database may be in a transaction that has no journal on the disk, so other nodes have an earlier \
+                 version. End the transaction, or close the database"
+            }
+            Self::SuperJournal => {
+                "a transaction on several attached databases is unfinished, so other nodes have earlier versions. \
+                 If its program has ended, read each of the databases once on this machine"
+            }
             Self::NoRoom => {
                 "the disk has no room for its commit. Free some space, delete the file, or purge other files"
             }
@@ -146,6 +164,8 @@ pub(super) enum StayRule {
     Await,
     /// The caller waits this long for the reason to end, and then does without the change.
     AwaitOrLeave(Duration),
+    /// The caller waits this long for the reason to end, and then gets an error that names the file.
+    AwaitOrFail(Duration),
     /// The caller waits this long, and the commit then takes the change as it is.
     Override(Duration),
     /// The caller gets an error that names the file.
@@ -157,6 +177,7 @@ impl StayRule {
     pub(super) fn after(self, waited: Duration) -> Self {
         match self {
             Self::AwaitOrLeave(patience) if waited >= patience => Self::Leave,
+            Self::AwaitOrFail(patience) if waited >= patience => Self::Fail,
             Self::Override(patience) if waited < patience => Self::Await,
             rule => rule,
         }
@@ -180,10 +201,10 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
     use Standing::{Covered, InTheWay};
     use StayReason::{
         BesideLocalFile, ChangingTooFast, Damaged, DatabaseResting, GitCommand, Hashing, LaterPart,
-        NoRoom, Open, OtherBranch, PrivateTemporary, Reopened, SecondVersion, Temporary, TooLarge,
-        Transaction, Unread,
+        NoRoom, Open, OtherBranch, PrivateTemporary, Reopened, SecondVersion, SuperJournal,
+        Temporary, TooLarge, Transaction, UnloggedTransaction, Unread,
     };
-    use StayRule::{Await, AwaitOrLeave, Fail, Leave, Override};
+    use StayRule::{Await, AwaitOrFail, AwaitOrLeave, Fail, Leave, Override};
     const AT_ONCE: StayRule = Override(Duration::ZERO);
 
     match reason {
@@ -227,6 +248,15 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
             Sync => Override(CLIENT_PATIENCE),
             Read | Fetch => AwaitOrLeave(CLIENT_PATIENCE),
             Purge | Barrier => Override(TRANSACTION_PATIENCE),
+            _ => Leave,
+        },
+        // A sync of the program itself comes before the transaction's end. No program goes on during an exit, so a
+        // restart is refused at once.
+        UnloggedTransaction | SuperJournal => match purpose {
+            Sync => AwaitOrFail(TRANSACTION_PATIENCE),
+            Read | Fetch => AwaitOrLeave(CLIENT_PATIENCE),
+            Purge | Barrier => AwaitOrLeave(TRANSACTION_PATIENCE),
+            Exit => Fail,
             _ => Leave,
         },
         Unread | SecondVersion | LaterPart | OtherBranch => Await,

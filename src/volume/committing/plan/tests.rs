@@ -391,6 +391,40 @@ fn no_demand_waits_for_ever_for_git_and_a_transaction() {
 }
 
 #[test]
+fn no_demand_takes_a_transaction_that_other_nodes_could_not_take_back() {
+    for reason in [StayReason::UnloggedTransaction, StayReason::SuperJournal] {
+        let mut folder = ModelFolder::new(0);
+        let database = file_id(2);
+        folder.inodes.insert(database, 2);
+        folder.write(database);
+        folder.reasons.insert(database, vec![reason]);
+        let facts = CommitFacts {
+            is_git_running: false,
+            ..folder.gather_facts()
+        };
+        for purpose in PURPOSES {
+            let demand = PlannedDemand {
+                purpose,
+                files: None,
+                until: folder.writes.position(),
+                began: folder.now,
+            };
+            let plan_at =
+                |now| plan_commit(&folder.writes, &facts, CommitBranch::Ordinary, &demand, now);
+            assert!(plan_at(folder.now).contents.is_empty(), "{purpose:?}");
+
+            let plan = plan_at(folder.now + Duration::from_secs(5));
+            assert!(plan.contents.is_empty(), "{purpose:?}");
+            let must_fail = matches!(purpose, CommitPurpose::Sync | CommitPurpose::Exit);
+            match plan.progress {
+                DemandProgress::Failed(change) => assert!(must_fail && change.reason == reason),
+                progress => assert!(!must_fail && progress == DemandProgress::Met),
+            }
+        }
+    }
+}
+
+#[test]
 fn a_busy_file_lets_its_followers_go_or_the_failure_names_them() {
     let mut folder = ModelFolder::new(0);
     let [busy, follower] = [2, 3].map(file_id);
