@@ -127,6 +127,32 @@ fn the_checkpoint_of_an_exclusive_connection_yields_to_later_rows() {
     assert_eq!(sqlite(&nodes[0].at("app.db"), COUNT), "3");
 }
 
+/// An exclusive connection does not remove the shared memory of another program.
+#[needs::fuse]
+#[needs::programs("sqlite3")]
+#[test]
+fn the_shared_memory_of_a_reader_brings_no_earlier_version_back() {
+    let lab = TestCluster::new();
+    let nodes = start_pair(&lab, "wal", 1);
+    let exclusive = "pragma locking_mode=exclusive";
+    let mut writer = connect(&nodes[0], &format!("{exclusive}; insert into t values(1)"));
+    commit(&nodes[0]);
+    converge(&nodes);
+    nodes[1].cli(&["node", "pause"]);
+    drop(connect(&nodes[1], COUNT));
+    commit(&nodes[1]);
+    sqlite(&nodes[1].at("app.db"), &format!("{exclusive}; {COUNT}"));
+    commit(&nodes[1]);
+    assert_eq!(writer.ask(&format!("insert into t values(2); {COUNT}")), "2");
+    writer.close();
+    commit(&nodes[0]);
+
+    nodes[1].cli(&["node", "resume"]);
+    converge(&nodes);
+    assert_no_conflicts(&nodes[0]);
+    assert_eq!(sqlite(&nodes[1].at("app.db"), COUNT), "2");
+}
+
 /// The program applies an earlier log and removes its own, all under one lock.
 #[needs::fuse]
 #[needs::programs("sqlite3")]

@@ -121,6 +121,16 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
                 .contains(&0))
     }
 
+    /// Returns false for a sidecar that SQLite can do without. Such a file is worth no copy of a database.
+    fn holds_data(&self, sidecar: &VisibleEntry, suffix: &[u8]) -> RecordResult<bool> {
+        if suffix == SHARED_MEMORY || sidecar.blob.is_empty_blob() {
+            return Ok(false);
+        }
+        Ok(suffix != JOURNAL
+            || sidecar.kind == FileKind::Large
+            || !has_journal_ended(&self.at.src.objs.get(&sidecar.blob, ObjectKind::Blob)?))
+    }
+
     /// Examines the database `name` in the unified directory `dirs`.
     ///
     /// # Errors
@@ -163,9 +173,8 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
                 self.remove(&sidecar)?;
                 // Without room for the suffix, the journal remains only in the history.
                 let to = EntryName::new([owner.as_bytes(), suffix].concat());
-                if let Some(to) = to
-                    .ok()
-                    .filter(|name| suffix != SHARED_MEMORY && !moved.contains(name))
+                if let Some(to) = to.ok().filter(|name| !moved.contains(name))
+                    && self.holds_data(&sidecar, suffix)?
                 {
                     self.place(dirs, &to, &sidecar)?;
                     moved.push(to);
@@ -296,6 +305,9 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
             return Ok((at > 0).then(|| databases[at].name.clone()));
         }
         then.name = name_copy(&main.name, &then);
+        if !self.holds_data(sidecar, suffix)? {
+            return Ok(Some(then.name));
+        }
         if self.at.src.objs.has(&then.blob)? {
             self.place(&main.parents.clone(), &then.name, &then)?;
         }
@@ -312,7 +324,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
     ) -> RecordResult<EntryName> {
         let mut copy = databases[0].clone();
         copy.name = name_copy(&copy.name, sidecar);
-        if suffix != SHARED_MEMORY {
+        if self.holds_data(sidecar, suffix)? {
             self.place(&copy.parents, &copy.name, &copy)?;
             databases.push(copy.clone());
         }
