@@ -1,6 +1,7 @@
 //! Git repositories inside the folder, which several nodes use at the same time.
 
 mod cases;
+mod formats;
 mod random;
 
 use harness::copies::LONG;

@@ -8,13 +8,15 @@ use testkit::git_work::{run_script, try_script};
 use super::{list_conflicts, wait_whole};
 
 /// Scripts that run in the working tree. The desk, which is `n1`, works before the laptop, `n2`.
-struct ApartCase {
-    name: &'static str,
+///
+/// `$OUTSIDE` is a directory outside the folder, and `$OTHER` the ref storage that `git init` did not use.
+pub(super) struct ApartCase {
+    pub(super) name: &'static str,
     /// Runs after the commit `start` of the files `a`, `b` and `c` on the branch `main`.
-    before: &'static str,
-    desk: &'static str,
-    laptop: &'static str,
-    check: &'static str,
+    pub(super) before: &'static str,
+    pub(super) desk: &'static str,
+    pub(super) laptop: &'static str,
+    pub(super) check: &'static str,
 }
 
 const CASES: &[ApartCase] = &[
@@ -174,12 +176,24 @@ const CASES: &[ApartCase] = &[
 
 /// Runs the cases side by side, each in a repository that `git init` makes with `flags`.
 /// The desk does `afterwards` when its cases are done, before the nodes meet.
-fn run_cases(flags: &str, cases: &[&ApartCase], afterwards: impl FnOnce(&RunningNode)) {
+pub(super) fn run_cases(flags: &str, cases: &[&ApartCase], afterwards: impl FnOnce(&RunningNode)) {
     let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let laptop = nodes.pop().expect("two nodes");
     let desk = nodes.pop().expect("two nodes");
     let tree = |case: &ApartCase| format!("{}/main", case.name);
+    let outside = tempfile::tempdir().expect("made");
+    let other = if flags.contains("reftable") {
+        "files"
+    } else {
+        "reftable"
+    };
+    let with_variables = |script: &str| {
+        format!(
+            "OUTSIDE='{}' OTHER={other}\n{script}",
+            outside.path().display()
+        )
+    };
     for case in cases {
         fs::create_dir_all(desk.at(tree(case))).expect("made");
         let setup = format!(
@@ -195,14 +209,18 @@ fn run_cases(flags: &str, cases: &[&ApartCase], afterwards: impl FnOnce(&Running
 
     let laptop = laptop.stop();
     for case in cases {
-        run_script(&desk.at(tree(case)), "desk", case.desk);
+        run_script(&desk.at(tree(case)), "desk", &with_variables(case.desk));
     }
     desk.wait_committed();
     afterwards(&desk);
     let desk = desk.stop();
     let laptop = laptop.start();
     for case in cases {
-        run_script(&laptop.at(tree(case)), "laptop", case.laptop);
+        run_script(
+            &laptop.at(tree(case)),
+            "laptop",
+            &with_variables(case.laptop),
+        );
     }
     laptop.wait_committed();
     let desk = desk.start();
@@ -211,12 +229,13 @@ fn run_cases(flags: &str, cases: &[&ApartCase], afterwards: impl FnOnce(&Running
     let mut failures = Vec::new();
     for case in cases {
         let check = format!("[ ! -e .git ] || git fsck\n{}", case.check);
-        let output = try_script(&desk.at(tree(case)), "check", &check);
+        let output = try_script(&desk.at(tree(case)), "check", &with_variables(&check));
         if !output.status.success() {
             failures.push(format!("{}: {output:?}", case.name));
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+    wait_whole(&[&desk, &laptop]);
 
     for conflict in list_conflicts(&desk) {
         let command = conflict["command"].as_str();
@@ -257,18 +276,15 @@ fn work_done_apart_combines_in_a_reftable() {
         String::from_utf8_lossy(&help.stdout).contains("ref-format"),
         "this test needs git 2.45"
     );
-    run_cases(
-        flags,
-        &select(&[
-            "look",
-            "two-branches",
-            "staged-twice",
-            "rebase",
-            "linked",
-            "bare",
-        ]),
-        |_| (),
-    );
+    run_cases(flags, &Vec::from_iter(CASES), |_| ());
+}
+
+#[slow]
+#[needs::fuse]
+#[test]
+fn work_done_apart_combines_with_sha256_and_a_split_index() {
+    let flags = "--object-format=sha256; git config core.splitIndex true";
+    run_cases(flags, &Vec::from_iter(CASES), |_| ());
 }
 
 #[slow]

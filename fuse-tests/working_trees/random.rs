@@ -11,7 +11,7 @@ use std::time::Duration;
 use harness::cleanup::StopOnDrop;
 use harness::net::{self, TestNetwork};
 use harness::{RunningNode, TestCluster, git};
-use testkit::git_work::{FIRST_COMMIT, GitLedger, RepositoryWork, run_script};
+use testkit::git_work::{GitLedger, RepositoryWork};
 use testkit::{SeededRng, read_seed};
 
 use super::{list_conflicts, wait_whole};
@@ -46,10 +46,11 @@ impl GitSequence {
         if seed % 10 == 1 {
             fs::write(dir.join("film"), testkit::noise(seed, 5 << 20)).expect("written");
         }
-        run_script(&dir, "start", FIRST_COMMIT);
+        let ledger = GitLedger::new(seed);
+        ledger.make_repository(&dir);
         Self {
             name,
-            ledger: GitLedger::new(seed),
+            ledger,
             work: Default::default(),
         }
     }

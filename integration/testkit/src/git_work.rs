@@ -7,12 +7,16 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use crate::SeededRng;
+use crate::git_settings::{GitSettings, GitStep};
 use crate::ignored_failures::check_script;
 
 /// Shell functions for the scripts.
 const FUNCTIONS: &str = r#"
 set -e
-change() { for f; do case $f in */*) mkdir -p "${f%/*}";; esac; echo "$WHO" >>"$f"; done; }
+change() {
+    end=; if grep -qs crlf .gitattributes; then end='\r'; fi
+    for f; do case $f in */*) mkdir -p "${f%/*}";; esac; printf "%s$end\n" "$WHO" >>"$f"; done
+}
 commit() { change "$@"; git add -- "$@"; git commit -qm "$WHO"; }
 same() { [ "$(echo $1)" = "$2" ] || { echo "expected '$2', found '$(echo $1)'"; exit 1; }; }
 status() { found=$(git status --porcelain); same "$(echo "$found" | tr ' ' _)" "$1"; }
@@ -24,12 +28,8 @@ saved() {
 }
 "#;
 
-/// Makes the repository in which [`GitLedger::take_step`] works.
-pub const FIRST_COMMIT: &str = "git init -qb main --template=; git config maintenance.auto false
-    change a b c; git add .; git commit -qm start; git branch one; git branch two";
-
-/// A script, in which `$FILE` and `$BRANCH` are drawn, and whether it may drop commits or edits.
-const STEPS: [(&str, bool); 16] = [
+/// The steps that suit all settings.
+const STEPS: [GitStep; 17] = [
     ("change $FILE", false),
     ("change $FILE; git add $FILE", false),
     ("commit $FILE", false),
@@ -46,6 +46,10 @@ const STEPS: [(&str, bool); 16] = [
     ("git gc -q", false),
     ("git gc -q --prune=now", false),
     ("git status", false),
+    (
+        "git config branch.$BRANCH.rebase true; git config notes.$WHO 1",
+        false,
+    ),
 ];
 /// Prints the state of a working tree, for the message of a failure.
 const DESCRIBE: &str = "git --no-optional-locks status -sb; git diff; git diff --cached
@@ -93,7 +97,8 @@ impl RepositoryWork {
     pub fn read(dir: &Path) -> Self {
         let script = "stashes=$(git stash list --format=%H)
             git log --all $stashes -m -p --format='commit %H %an'
-            grep -rhs --exclude-dir=.git ^edit- . | sed s/^/+/
+            grep -rhs --exclude-dir='*.git' ^edit- . | sed s/^/+/
+            git config --list | sed -n 's/^notes./+/p'
             changes=$(git --no-optional-locks status --porcelain --no-renames -uall)
             printf %s \"$changes\" | sed 's/^.../status /'";
         let mut work = Self::default();
@@ -117,19 +122,28 @@ pub struct GitLedger {
     pub notes: Vec<String>,
     /// The number of steps that git has accepted.
     pub accepted: usize,
+    settings: GitSettings,
     /// The commits and edits that their authors have given up.
     dropped: BTreeSet<String>,
 }
 
 impl GitLedger {
-    /// Starts an empty ledger.
+    /// Starts an empty ledger, and draws git's settings.
     pub fn new(seed: u64) -> Self {
+        let mut rng = SeededRng::new(seed);
+        let settings = GitSettings::draw(&mut rng);
         Self {
-            rng: SeededRng::new(seed),
-            notes: vec![format!("seed {seed}")],
+            rng,
+            notes: vec![format!("seed {seed}: {}", settings.describe())],
+            settings,
             accepted: 0,
             dropped: BTreeSet::new(),
         }
+    }
+
+    /// Makes the repository in which [`Self::take_step`] works.
+    pub fn make_repository(&self, dir: &Path) {
+        run_script(dir, "start", &self.settings.first_commit());
     }
 
     /// Takes a random step in a working tree that holds `before`. Returns what it holds afterwards.
@@ -137,19 +151,21 @@ impl GitLedger {
         let (step, may_drop) = if dir.join(".git/rebase-merge").exists() {
             (self.rng.one_of(&REBASE_ENDINGS), true)
         } else {
-            self.rng.one_of(&STEPS)
+            let steps = Vec::from_iter(STEPS.into_iter().chain(self.settings.steps()));
+            self.rng.one_of(&steps)
         };
         let step = step
             .replace("$FILE", self.rng.one_of(&["a", "b", "c"]))
             .replace("$BRANCH", self.rng.one_of(&["main", "one", "two"]));
         let who = format!("edit-{}", self.notes.len());
         let output = try_script(dir, &who, &step);
+        let said = String::from_utf8_lossy(&output.stderr);
+        let last_said = said.lines().next_back().unwrap_or_default();
         self.notes
-            .push(format!("  {who}: {step}: {}", output.status));
+            .push(format!("  {who}: {step}: {} {last_said}", output.status));
         self.accepted += usize::from(output.status.success());
 
         // git refuses many steps by right, but never for these reasons.
-        let said = String::from_utf8_lossy(&output.stderr);
         let faults = ["lock", "corrupt", "bad object", "unable to", "Input/output"];
         self.require(!faults.iter().any(|fault| said.contains(fault)), &said);
 
@@ -176,14 +192,22 @@ impl GitLedger {
         inputs: &[&RepositoryWork],
         conflicts: &[String],
     ) -> RepositoryWork {
-        let fsck = try_script(dir, "", "git fsck --no-dangling");
-        let is_clean = fsck.status.success() && fsck.stdout.is_empty() && fsck.stderr.is_empty();
-        self.require(is_clean, &format!("{fsck:?}"));
+        let script = "git config --list --name-only | sort | uniq -d
+            if [ -e other.git ]; then git -C other.git fsck --no-dangling; fi
+            git fsck --no-dangling";
+        let fsck = try_script(dir, "", script);
+        let said = String::from_utf8_lossy(&fsck.stdout);
+        // A tree that a commit needs would also be named in a line about a broken link.
+        let is_harmless =
+            |line: &str| self.settings.caches_unwritten_trees() && line.starts_with("missing tree");
+        let is_clean = if said.is_empty() {
+            fsck.status.success()
+        } else {
+            said.lines().all(is_harmless)
+        };
+        self.require(is_clean && fsck.stderr.is_empty(), &format!("{fsck:?}"));
         for path in conflicts {
-            self.require(
-                !path.starts_with(".git/"),
-                &format!("{path} has a conflict"),
-            );
+            self.require(!path.contains(".git/"), &format!("{path} has a conflict"));
         }
 
         let now = RepositoryWork::read(dir);
@@ -193,7 +217,8 @@ impl GitLedger {
         }
         for path in &now.uncommitted {
             let was_left = inputs.iter().any(|input| input.uncommitted.contains(path));
-            if !was_left && !conflicts.contains(path) {
+            let is_unproven = self.settings.is_filtered_by_program(path);
+            if !was_left && !is_unproven && !conflicts.contains(path) {
                 let state = run_script(dir, "", DESCRIBE);
                 self.require(false, &format!("nobody left {path} uncommitted:\n{state}"));
             }

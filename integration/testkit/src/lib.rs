@@ -4,6 +4,7 @@
 //! depend on `cellfs`: the unit tests would have to wait for a second build of the library.
 
 mod content;
+pub mod git_settings;
 pub mod git_work;
 pub mod ignored_failures;
 pub mod one_writer;

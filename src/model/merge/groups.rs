@@ -157,7 +157,7 @@ impl<'a> GroupFinder<'a> {
         let Some(git_dir) = self.git_dir_of(*dir)? else {
             return Ok(None);
         };
-        let index = if_here(checkout.read(b"index"))?.and_then(|bytes| GitIndex::parse(&bytes));
+        let index = if_here(GitIndex::read(&checkout))?.flatten();
         Ok(Some(TrackedFiles { git_dir, index }))
     }
 }

@@ -13,17 +13,25 @@ mod ancestry;
 mod changed_paths;
 mod checkout;
 mod config;
+mod config_merge;
 pub mod directory;
+mod filters;
 pub(crate) mod format;
 pub(crate) mod index;
 pub mod layout;
+mod line_sets;
+mod namesakes;
+mod object_ids;
 mod objects;
 mod other_files;
 mod patch;
+mod pruned;
 mod ref_merge;
+mod ref_storage;
 mod reflog;
 mod refs;
 mod reftable;
+mod reftable_writer;
 pub mod saved_refs;
 mod sides;
 mod staged;
@@ -32,8 +40,9 @@ mod working_files;
 use cellfs_base::id::FileId;
 
 use self::changed_paths::ChangedPaths;
-use self::checkout::CheckoutMerge;
-use self::directory::{RepositoryResult, StateDirectory, StoredContentReader, if_here};
+use self::checkout::{CheckoutMerge, KeptCheckout};
+use self::directory::{RepositoryResult, StateDirectory, StoredContentReader, if_here, join_paths};
+use self::format::{CONFIG, RepositoryFormat};
 use self::patch::TreePatch;
 use self::ref_merge::RefMerge;
 use self::sides::{BOTH_SIDES, RepositorySide, RepositorySides, StateRoots};
@@ -179,26 +188,27 @@ pub fn differ_in_git_directory(
 fn plan_repository(repo: &RepositorySides<'_>, basis: MergeBasis) -> RepositoryResult<TreePatch> {
     let mut patch = TreePatch::default();
     for dir in repo.sides.iter().chain([&repo.merged]) {
-        if format::names_unknown_format(&dir.read(format::CONFIG)?) {
+        if format::names_unknown_format(&dir.read(CONFIG)?) {
             return Ok(patch);
         }
     }
 
     match basis {
-        MergeBasis::Leader(side) => take_whole(repo, side, &mut patch)?,
+        MergeBasis::Leader(side) => take_whole(repo, Some(side), &mut patch)?,
         MergeBasis::EitherSide => take_whole(repo, repo.greater_side()?, &mut patch)?,
         MergeBasis::Base { is_derived, .. } => combine(repo, is_derived, &mut patch)?,
     }
     Ok(patch)
 }
 
-/// Gives the git directory and its working trees the state that they have on one side.
+/// Gives the git directory and its working trees the state that they have on one side. `side` is
+/// `None` if the sides have equal git directories.
 fn take_whole(
     repo: &RepositorySides<'_>,
-    side: RepositorySide,
+    side: Option<RepositorySide>,
     patch: &mut TreePatch,
 ) -> RepositoryResult<()> {
-    repo.take_below(b"", side, patch)?;
+    repo.take_below(b"", side.unwrap_or(RepositorySide::First), patch)?;
     for checkout in repo.checkouts()? {
         working_files::take_all(repo, &checkout, side, patch)?;
     }
@@ -213,47 +223,88 @@ fn combine(
 ) -> RepositoryResult<()> {
     for side in BOTH_SIDES {
         if !repo.sides[side].is_git_directory()? {
-            return settle_removal(repo, b"", side, patch);
+            return settle_removal(repo, b"", side, patch).map(drop);
         }
+    }
+    // No repository can have the refs and objects of both hash functions.
+    if repo.formats[0].objects != repo.formats[1].objects {
+        return Ok(());
     }
 
     other_files::merge(repo, patch)?;
-    objects::keep_needed(repo, patch)?;
-    let mut refs = RefMerge::new(repo)?;
-    let mut winners = Vec::new();
-    for checkout in repo.checkouts()? {
-        match repo.sides_with_checkout(&checkout)?.as_slice() {
-            [] => {}
-            [only] if repo.base.subdirectory(&checkout)?.file(b"HEAD")?.is_some() => {
-                settle_removal(repo, &checkout, only.other(), patch)?;
-            }
-            [only] => checkout::hold_branches(&mut refs, &checkout, *only)?,
-            _ => {
-                let merge = CheckoutMerge::new(repo, &refs, &checkout)?;
-                let winner = merge.settle(&mut refs, is_base_derived, patch)?;
-                winners.push((checkout, winner));
-            }
-        }
-    }
+    pruned::keep_needed(repo, patch)?;
+    line_sets::merge(repo, patch)?;
+    let format = RepositoryFormat::parse(&config_merge::merge(repo, CONFIG, patch)?);
 
+    let mut refs = RefMerge::new(repo)?;
+    let checkouts = settle_checkouts(&mut refs, is_base_derived, patch)?;
+    checkout::hold_positions(&mut refs, &checkouts)?;
     // Both sides have the main checkout, and it comes first.
-    let main_winner = winners[0].1;
-    reflog::merge_stashes(repo, &mut refs, main_winner, patch)?;
-    refs.write(main_winner, patch)?;
-    reflog::merge_logs(repo, &refs, &winners, patch)
+    reflog::merge_stashes(&mut refs, checkouts[0].winner())?;
+    refs.save_displaced()?;
+    for checkout in checkouts.iter().filter(|kept| kept.sides.len() > 1) {
+        reflog::merge_logs(&mut refs, checkout)?;
+    }
+    refs.write(&checkouts, format.is_reftable, patch)
+}
+
+/// Plans each checkout apart from its refs, and returns those that stay.
+fn settle_checkouts(
+    refs: &mut RefMerge<'_, '_>,
+    is_base_derived: bool,
+    patch: &mut TreePatch,
+) -> RepositoryResult<Vec<KeptCheckout>> {
+    let repo = refs.repo;
+    let mut kept: Vec<KeptCheckout> = Vec::new();
+    for path in repo.checkouts()? {
+        // A checkout that has moved here has a shorter name, and so came earlier.
+        if kept.iter().any(|checkout| checkout.path == path) {
+            continue;
+        }
+        let separated = namesakes::separate(refs, &path, patch)?;
+        if !separated.is_empty() {
+            kept.extend(separated);
+            continue;
+        }
+
+        let sides = match repo.sides_with_checkout(&path)?[..] {
+            [] => continue,
+            [only] => {
+                let was_removed = repo.base.subdirectory(&path)?.file(b"HEAD")?.is_some();
+                if was_removed && !settle_removal(repo, &path, only.other(), patch)? {
+                    continue;
+                }
+                vec![only]
+            }
+            _ => {
+                config_merge::merge(repo, &join_paths(&path, b"config.worktree"), patch)?;
+                let merge = CheckoutMerge::new(repo, refs, &path)?;
+                let winner = merge.settle(refs, is_base_derived, patch)?;
+                vec![winner, winner.other()]
+            }
+        };
+        kept.push(KeptCheckout {
+            source: path.clone(),
+            path,
+            sides,
+        });
+    }
+    Ok(kept)
 }
 
 /// Decides about a git directory, or a linked checkout in it, that the side `remover` has removed.
-/// It comes back whole if the other side has worked in it, and otherwise goes entirely.
+/// It comes back whole if the other side has worked in it, and otherwise goes entirely. Returns
+/// whether it comes back.
 fn settle_removal(
     repo: &RepositorySides<'_>,
     checkout: &[u8],
     remover: RepositorySide,
     patch: &mut TreePatch,
-) -> RepositoryResult<()> {
+) -> RepositoryResult<bool> {
     let keeper = remover.other();
     if !repo.has_worked_below(checkout, keeper)? {
-        return Ok(repo.take_below(checkout, remover, patch)?);
+        repo.take_below(checkout, remover, patch)?;
+        return Ok(false);
     }
     repo.take_below(checkout, keeper, patch)?;
     for restored in repo.checkouts()? {
@@ -261,5 +312,5 @@ fn settle_removal(
             working_files::restore_tracked(repo, &restored, keeper, patch)?;
         }
     }
-    Ok(())
+    Ok(true)
 }

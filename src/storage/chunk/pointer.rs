@@ -24,7 +24,9 @@ pub fn pointer(head: &ManifestHead) -> Vec<u8> {
     text(&head.sha256, head.len)
 }
 
-fn text(sha256: &Sha256, len: u64) -> Vec<u8> {
+/// Returns the pointer text for a file with this hash and length.
+#[must_use]
+pub fn text(sha256: &Sha256, len: u64) -> Vec<u8> {
     if len == 0 {
         return Vec::new();
     }

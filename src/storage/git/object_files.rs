@@ -2,6 +2,7 @@
 //!
 //! The functions take bytes and readers, and trust neither. Pure. Threads: any.
 
+use std::cmp::Ordering;
 use std::io::{self, BufRead, Read, Write};
 
 use cellfs_base::id::Oid;
@@ -16,6 +17,7 @@ use super::pack::delta;
 
 /// git writes no longer chain of deltas.
 pub(super) const DELTA_DEPTH_MAX: usize = 4096;
+const SHA1_BYTES: usize = 20;
 
 /// Reads and inflates the pack entry that begins at the offset `at`. Returns `None` if the entry
 /// is damaged or longer than `len_max`.
@@ -24,7 +26,12 @@ pub(super) fn inflate_entry(
     at: u64,
     len_max: u64,
 ) -> Option<(Header, Vec<u8>)> {
-    let entry = Entry::from_read(from, at, 20).ok()?;
+    let entry = Entry::from_read(from, at, SHA1_BYTES).ok()?;
+    Some((entry.header, inflate_data(from, &entry, len_max)?))
+}
+
+/// Inflates the data that follows the header of a pack entry.
+fn inflate_data(from: &mut impl BufRead, entry: &Entry, len_max: u64) -> Option<Vec<u8>> {
     let size = entry.decompressed_size;
     if size > len_max {
         return None;
@@ -33,63 +40,108 @@ pub(super) fn inflate_entry(
     let mut data = Vec::new();
     let mut inflated = ZlibDecoder::new(from).take(size.saturating_add(1));
     inflated.read_to_end(&mut data).ok()?;
-    (data.len() as u64 == size).then_some((entry.header, data))
+    (data.len() as u64 == size).then_some(data)
 }
 
-/// Parses a pack's index of version 2, without checking the checksum. Returns the offset of each
-/// object, sorted by id.
-#[must_use]
-pub fn parse_pack_index(index: &[u8]) -> Option<Vec<(Oid, u64)>> {
-    let (header, rest) = index.split_at_checked(8 + 256 * 4)?;
-    let count = u32::from_be_bytes(*header.last_chunk()?) as usize;
-    let (ids, rest) = rest.split_at_checked(count * 20)?;
-    let (offsets, wide) = rest.get(count * 4..)?.split_at_checked(count * 4)?;
-    let wide = wide.as_chunks::<8>().0;
-    let rows = ids.as_chunks::<20>().0.iter();
-    let rows = rows
-        .zip(offsets.as_chunks::<4>().0)
-        .filter_map(|(id, offset)| {
-            let offset = u32::from_be_bytes(*offset);
-            let offset = match offset.checked_sub(1 << 31) {
-                Some(row) => u64::from_be_bytes(*wide.get(row as usize)?),
-                None => offset.into(),
-            };
-            Some((Oid::from(*id), offset))
-        });
-    Some(rows.collect())
+/// A pack's index of version 2, with ids of SHA-1 or SHA-256.
+#[derive(Clone, Copy, Debug)]
+pub struct PackIndexFile<'a> {
+    id_len: usize,
+    /// The sorted ids, one after another.
+    ids: &'a [u8],
+    offsets: &'a [[u8; 4]],
+    wide_offsets: &'a [[u8; 8]],
 }
 
-/// Reads the object `id` from a pack with the given index. `open` returns a reader that begins at
-/// an offset of the pack. Returns `None` if the object is absent or damaged, or if its entries
-/// together are longer than `len_max`.
-pub fn read_from_pack<R: BufRead>(
-    offsets: &[(Oid, u64)],
-    open: impl Fn(u64) -> R,
-    id: Oid,
-    mut len_max: u64,
-) -> Option<GitObject> {
-    let offset_of = |id: Oid| {
-        let row = offsets.binary_search_by_key(&id, |row| row.0).ok()?;
-        Some(offsets[row].1)
-    };
-    let mut at = offset_of(id)?;
-    let mut deltas: Vec<Vec<u8>> = Vec::new();
-    while deltas.len() < DELTA_DEPTH_MAX {
-        let (header, mut data) = inflate_entry(&mut open(at), at, len_max)?;
-        len_max -= data.len() as u64;
-        at = match header {
-            Header::OfsDelta { base_distance } => at.checked_sub(base_distance)?,
-            Header::RefDelta { base_id } => offset_of(base_id)?,
-            whole => {
-                for delta in deltas.iter().rev() {
-                    data = delta::apply(&data, delta).ok()?;
-                }
-                return Some(GitObject::new(whole.as_kind()?, data));
-            }
-        };
-        deltas.push(data);
+impl<'a> PackIndexFile<'a> {
+    /// Finds the tables of an index whose ids have `id_len` bytes, without checking the checksum.
+    #[must_use]
+    pub fn parse(index: &'a [u8], id_len: usize) -> Option<Self> {
+        let (header, rest) = index.split_at_checked(8 + 256 * 4)?;
+        let count = u32::from_be_bytes(*header.last_chunk()?) as usize;
+        let (ids, rest) = rest.split_at_checked(count.checked_mul(id_len)?)?;
+        let (offsets, wide) = rest.get(count * 4..)?.split_at_checked(count * 4)?;
+        (id_len >= SHA1_BYTES).then_some(Self {
+            id_len,
+            ids,
+            offsets: offsets.as_chunks().0,
+            wide_offsets: wide.as_chunks().0,
+        })
     }
-    None
+
+    /// Lists the ids of the pack's objects, in order.
+    pub fn ids(self) -> impl Iterator<Item = &'a [u8]> {
+        self.ids.chunks_exact(self.id_len)
+    }
+
+    fn offset_in_row(self, row: usize) -> Option<u64> {
+        let offset = u32::from_be_bytes(*self.offsets.get(row)?);
+        Some(match offset.checked_sub(1 << 31) {
+            Some(row) => u64::from_be_bytes(*self.wide_offsets.get(row as usize)?),
+            None => offset.into(),
+        })
+    }
+
+    /// Returns where the pack has an object.
+    #[must_use]
+    pub fn offset_of(self, id: &[u8]) -> Option<u64> {
+        let mut rows = 0..self.offsets.len();
+        while !rows.is_empty() {
+            let row = rows.start.midpoint(rows.end);
+            match self.ids[row * self.id_len..][..self.id_len].cmp(id) {
+                Ordering::Less => rows.start = row + 1,
+                Ordering::Equal => return self.offset_in_row(row),
+                Ordering::Greater => rows.end = row,
+            }
+        }
+        None
+    }
+
+    /// Reads the object `id` from the pack. `open` returns a reader that begins at an offset of the
+    /// pack. Returns `None` if the object is absent or damaged, or if its entries together are longer
+    /// than `len_max`.
+    pub fn read_object<R: BufRead>(
+        self,
+        open: impl Fn(u64) -> R,
+        id: &[u8],
+        mut len_max: u64,
+    ) -> Option<GitObject> {
+        let mut at = self.offset_of(id)?;
+        let mut deltas: Vec<Vec<u8>> = Vec::new();
+        while deltas.len() < DELTA_DEPTH_MAX {
+            let mut from = open(at);
+            let entry = Entry::from_read(&mut from, at, SHA1_BYTES).ok()?;
+            at = match entry.header {
+                Header::OfsDelta { base_distance } => at.checked_sub(base_distance)?,
+                Header::RefDelta { base_id } => {
+                    // gitoxide has read only as much of the id as SHA-1 has.
+                    let mut rest = vec![0; self.id_len - SHA1_BYTES];
+                    from.read_exact(&mut rest).ok()?;
+                    self.offset_of(&[base_id.as_slice(), &rest].concat())?
+                }
+                whole => {
+                    let mut data = inflate_data(&mut from, &entry, len_max)?;
+                    for delta in deltas.iter().rev() {
+                        data = delta::apply(&data, delta).ok()?;
+                    }
+                    return Some(GitObject::new(whole.as_kind()?, data));
+                }
+            };
+            let delta = inflate_data(&mut from, &entry, len_max)?;
+            len_max -= delta.len() as u64;
+            deltas.push(delta);
+        }
+        None
+    }
+}
+
+/// Parses the index of a pack with SHA-1 ids. Returns the offset of each object, sorted by id.
+pub(super) fn parse_pack_index(index: &[u8]) -> Option<Vec<(Oid, u64)>> {
+    let index = PackIndexFile::parse(index, SHA1_BYTES)?;
+    let rows = index.ids().enumerate();
+    let rows =
+        rows.filter_map(|(row, id)| Some((Oid::try_from(id).ok()?, index.offset_in_row(row)?)));
+    Some(rows.collect())
 }
 
 /// Decodes the file of a loose object. Returns `None` if it is damaged or longer than `len_max`.
@@ -113,6 +165,16 @@ pub fn encode_loose(object: &GitObject) -> io::Result<Vec<u8>> {
     let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
     write!(encoder, "{} {}\0", object.kind, object.data.len())?;
     encoder.write_all(&object.data)?;
+    encoder.finish()
+}
+
+/// Returns the zlib stream of some bytes.
+///
+/// # Errors
+/// Fails if the compression fails.
+pub fn deflate(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(bytes)?;
     encoder.finish()
 }
 

@@ -7,19 +7,22 @@
 use std::collections::BTreeMap;
 
 use cellfs_base::stamp::Stamp;
-use cellfs_storage::git::objects::{ObjectKind, id_of};
+use cellfs_storage::git::objects::ObjectKind;
 
 use super::RepositoryPlanner;
-use super::checkout::{AUTOSTASHES, is_operation_path};
+use super::checkout::{is_operation_path, list_autostashes};
 use super::directory::{RepositoryError, RepositoryResult, StateDirectory, if_here, join_paths};
+use super::format::{CONFIG, RepositoryFormat};
 use super::index::GitIndex;
-use super::objects::{RepositoryObjects, parse_id};
+use super::object_ids::RepositoryObjectId;
+use super::objects::RepositoryObjects;
 use super::other_files::is_scratch_file;
 use super::patch::TreePatch;
 use super::ref_merge::{STASH, is_own_work};
 use super::reflog::list_stashes;
 use super::refs::{GitRefValues, GitRefs, PACKED_REFS, SYMBOLIC_PREFIX};
-use super::reftable::{REFTABLE_DIR, ReftableStack};
+use super::reftable::REFTABLE_DIR;
+use super::reftable_writer;
 use super::saved_refs::{self, STASH_PREFIX};
 use super::sides::{StateRoots, ref_component};
 use super::staged::IndexTrees;
@@ -76,9 +79,11 @@ impl IndexedFiles {
     /// Returns whether the index has exactly this content at a path.
     #[must_use]
     pub fn has_content(&self, path: &[u8], content: &[u8]) -> bool {
-        let id = id_of(ObjectKind::Blob, content);
-        let objects = self.0.objects_at(path);
-        matches!(&objects[..], [only] if only.id == id.as_slice() && only.stage() == 0 && !only.is_intent_to_add())
+        let [only] = &self.0.objects_at(path)[..] else {
+            return false;
+        };
+        let is_same = only.id.format.id_of(ObjectKind::Blob, content) == Some(only.id);
+        is_same && only.stage() == 0 && !only.is_intent_to_add()
     }
 }
 
@@ -140,12 +145,13 @@ impl<'a> AdoptedWork<'a> {
         git_dir: &StateDirectory<'a>,
         copy: &StateDirectory<'a>,
     ) -> RepositoryResult<Self> {
+        let format = RepositoryFormat::parse(&git_dir.read(CONFIG)?);
         Ok(Self {
             adopted,
             node: ref_component(&adopted.node),
             own: GitRefs::read(git_dir)?,
             copy: GitRefs::read(copy)?,
-            objects: RepositoryObjects::new(git_dir)?,
+            objects: RepositoryObjects::new(git_dir, format.objects)?,
             added: GitRefValues::new(),
             patch: TreePatch::default(),
         })
@@ -157,14 +163,22 @@ impl<'a> AdoptedWork<'a> {
         self.save_checkout()?;
 
         let added = std::mem::take(&mut self.added);
+        let mut ids = added
+            .values()
+            .filter_map(|id| RepositoryObjectId::from_hex(id));
+        if ids.any(|id| id.format != self.objects.format) {
+            return Err(RepositoryError::NotHere);
+        }
         if !self.own.is_reftable {
             for (name, value) in added {
                 self.write(&name, [&value, &b"\n"[..]].concat());
             }
         } else if !added.is_empty() {
             let updates = added.into_iter().map(|(name, value)| (name, Some(value)));
-            let stack = ReftableStack::read(&self.own.dir)?;
-            let files = stack.and_then(|stack| stack.files_for(&updates.collect()));
+            let format = self.objects.format;
+            let files = self.own.stack(b"").and_then(|stack| {
+                reftable_writer::plan_files(stack, format, updates.collect(), &BTreeMap::new())
+            });
             for (path, bytes) in files.ok_or(RepositoryError::NotHere)? {
                 self.write(&path, bytes);
             }
@@ -222,11 +236,9 @@ impl<'a> AdoptedWork<'a> {
     }
 
     fn save_stashes(&mut self) -> RepositoryResult<()> {
-        let known = list_stashes(&self.own.dir)?;
-        let mut stashes = list_stashes(&self.copy.dir)?;
-        for path in AUTOSTASHES {
-            stashes.push(self.copy.dir.read(path)?.trim_ascii().to_vec());
-        }
+        let known = list_stashes(&self.own)?;
+        let mut stashes = list_stashes(&self.copy)?;
+        stashes.extend(list_autostashes(&self.copy, b"")?);
         for id in stashes {
             if !id.is_empty() && !known.contains(&id) {
                 let what = [STASH_PREFIX.as_bytes(), saved_refs::short_id(&id)].concat();
@@ -248,29 +260,28 @@ impl<'a> AdoptedWork<'a> {
             }
         };
 
-        let bytes = self.copy.dir.read(b"index")?;
-        if bytes.is_empty() {
+        if self.copy.dir.read(b"index")?.is_empty() {
             return Ok(());
         }
-        let index = GitIndex::parse(&bytes).ok_or(RepositoryError::NotHere)?;
-        let own_index = GitIndex::parse(&self.own.dir.read(b"index")?);
+        let index = GitIndex::read(&self.copy.dir)?.ok_or(RepositoryError::NotHere)?;
+        let own_index = GitIndex::read(&self.own.dir)?;
         if own_index.is_some_and(|own| own.differences(&index).next().is_none()) {
             return Ok(());
         }
-        let trees = IndexTrees::new(&index).ok_or(RepositoryError::NotHere)?;
-        let parent = commit.as_deref().and_then(parse_id);
+        let trees = IndexTrees::new(&index, self.objects.format).ok_or(RepositoryError::NotHere)?;
+        let parent = commit.as_deref().and_then(RepositoryObjectId::from_hex);
         let staged = trees.changes_since(parent, &self.objects);
         if staged.is_some_and(|staged| staged.is_empty()) {
             return Ok(());
         }
 
         // The commit has no time, so that a repeated adoption makes the same one.
-        let made = trees.commit(parent, 0, "Staged changes\n", &self.objects);
+        let made = trees.commit(parent, 0, &self.objects);
         let (id, files) = made.ok_or(RepositoryError::NotHere)?;
         for (path, bytes) in files {
             self.write(&join_paths(b"objects", &path), bytes);
         }
         let name = saved_refs::name_for_work(&self.node, b"staged");
-        self.save(name, id.to_string().as_bytes())
+        self.save(name, &id.to_hex())
     }
 }

@@ -7,18 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use cellfs_base::id::FileId;
 
 use super::directory::{StateDirectory, join_paths, strip_directory};
-use super::layout::RepositoryLayout;
+use super::layout::{RepositoryLayout, list_alternates};
 use super::sides::{BOTH_SIDES, for_both};
 use crate::merge::intent::IntentContext;
 use crate::record::RecordResult;
 use crate::record::state::RecordState;
 
-/// A git directory that both sides have changed.
+/// A git directory that both sides have changed. To change a repository that borrows its objects
+/// counts as a change too.
 pub(super) struct ContestedRepository {
     /// The path in the merged state.
     pub(super) path: Vec<u8>,
     /// The ids that the directory has in the merged state.
     pub(super) dirs: Vec<FileId>,
+    /// For each side, whether it has worked in a repository that borrows from this one.
+    pub(super) has_active_borrower: [bool; 2],
 }
 
 /// The differences between two sides and their join. All paths begin at the root of the volume.
@@ -65,6 +68,26 @@ impl ChangedRecords {
         }
         Ok(git_dirs)
     }
+
+    /// Returns the directories from which the git directories with changed refs or objects borrow.
+    fn alternates(&self, layout: &mut RepositoryLayout<'_>) -> RecordResult<BTreeSet<FileId>> {
+        let mut borrowers = BTreeSet::new();
+        for dir in &self.parents {
+            // `git status` changes only files at the top of a git directory.
+            if let Some(place) = layout.place_of(*dir)? {
+                borrowers.extend(place.git_dir.filter(|id| !place.dirs.contains(id)));
+            }
+        }
+
+        let mut alternates = BTreeSet::new();
+        for id in borrowers {
+            let dirs = layout.place_of(id)?.map(|place| place.dirs.clone());
+            let git_dir = layout.root.with_dirs(dirs.unwrap_or_default());
+            let lenders = list_alternates(&git_dir.subdirectory(b"objects")?)?;
+            alternates.extend(lenders.into_iter().flat_map(|lender| lender.dirs));
+        }
+        Ok(alternates)
+    }
 }
 
 /// Returns whether two states differ inside a git directory.
@@ -85,28 +108,43 @@ impl ChangedPaths {
         let mut merged = RepositoryLayout::new(merged);
 
         let mut files = BTreeSet::new();
-        let mut contested: Option<BTreeMap<Vec<u8>, Vec<FileId>>> = None;
-        for side in sides {
-            let changed = ChangedRecords::between(side.at, merged_state)?;
-            let mut found = BTreeMap::new();
-            for git_dir in changed.git_dirs(&mut layouts)? {
-                if let Some(place) = merged.place_of(git_dir)? {
-                    found.insert(place.path.clone(), place.dirs.clone());
-                }
-            }
-            if let Some(earlier) = &contested {
-                found.retain(|path, _| earlier.contains_key(path));
-            }
-            if found.is_empty() {
+        // For each side, the git directories that it has changed or borrows from, by path.
+        let mut used: [BTreeMap<Vec<u8>, Vec<FileId>>; 2] = Default::default();
+        let mut lenders: [BTreeSet<Vec<u8>>; 2] = Default::default();
+        for side in BOTH_SIDES {
+            // The join differs from one side in what the other side has changed.
+            let changed = ChangedRecords::between(sides[side.other()].at, merged_state)?;
+            let mut git_dirs = changed.git_dirs(&mut layouts)?;
+            if git_dirs.is_empty() {
                 return Ok(None);
             }
-            contested = Some(found);
+            for dir in changed.alternates(&mut layouts[side])? {
+                if let Some(git_dir) = merged.place_of(dir)?.and_then(|place| place.git_dir) {
+                    git_dirs.insert(git_dir);
+                    lenders[side].extend(merged.path_of(git_dir)?);
+                }
+            }
+            for git_dir in git_dirs {
+                if let Some(place) = merged.place_of(git_dir)? {
+                    used[side].insert(place.path.clone(), place.dirs.clone());
+                }
+            }
             files.extend(changed.files);
         }
 
         let mut this = Self::default();
-        for (path, dirs) in contested.into_iter().flatten() {
-            this.repositories.push(ContestedRepository { path, dirs });
+        let [first, second] = used;
+        for (path, dirs) in first {
+            if second.contains_key(&path) {
+                this.repositories.push(ContestedRepository {
+                    has_active_borrower: lenders.each_ref().map(|paths| paths.contains(&path)),
+                    path,
+                    dirs,
+                });
+            }
+        }
+        if this.repositories.is_empty() {
+            return Ok(None);
         }
         this.add_paths(files, &mut layouts, &mut merged)?;
         Ok(Some(this))

@@ -11,14 +11,16 @@ use super::directory::{
 };
 use super::index::GitIndex;
 use super::layout::split_checkout;
-use super::objects::{RepositoryObjects, parse_id};
+use super::object_ids::RepositoryObjectId;
+use super::objects::RepositoryObjects;
+use super::other_files::SHARED_INDEX_PREFIX;
 use super::patch::TreePatch;
 use super::ref_merge::RefMerge;
-use super::refs::{GitRefs, SYMBOLIC_PREFIX};
-use super::reftable::{REFTABLE_DIR, TABLE_LIST};
+use super::refs::{GitRefs, OWN_REFS, SYMBOLIC_PREFIX, is_ref_storage};
+use super::reftable::TABLE_LIST;
 use super::saved_refs;
 use super::sides::{BOTH_SIDES, RepositorySide, RepositorySides, for_both};
-use super::staged::{IndexTrees, StagedChanges};
+use super::staged::{IndexTrees, StagedChanges, expand_sparse};
 use super::working_files::{self, CheckoutOutcome};
 use crate::record::RecordResult;
 
@@ -34,8 +36,8 @@ const OPERATIONS: [&[u8]; 7] = [
 ];
 /// These files name the branch that a rebase resets when it ends.
 const REBASED_BRANCHES: [&[u8]; 2] = [b"rebase-apply/head-name", b"rebase-merge/head-name"];
-/// These files name a stash with the edits that were uncommitted when an operation began.
-pub(super) const AUTOSTASHES: [&[u8]; 3] = [
+/// These name a stash with the edits that were uncommitted when an operation began.
+const AUTOSTASHES: [&[u8]; 3] = [
     b"MERGE_AUTOSTASH",
     b"rebase-apply/autostash",
     b"rebase-merge/autostash",
@@ -43,7 +45,6 @@ pub(super) const AUTOSTASHES: [&[u8]; 3] = [
 
 /// Returns whether a path in a checkout holds the state of a merge, a rebase or a bisection.
 pub(super) fn is_operation_path(path: &[u8]) -> bool {
-    const OWN_REFS: [&[u8]; 3] = [b"refs/bisect", b"refs/rewritten", b"refs/worktree"];
     let first = components(path).next().unwrap_or_default();
     OPERATIONS.contains(&first)
         || first.starts_with(b"MERGE_")
@@ -54,17 +55,51 @@ pub(super) fn is_operation_path(path: &[u8]) -> bool {
             .any(|dir| path == *dir || strip_directory(path, dir).is_some())
 }
 
+/// Lists the stashes that an unfinished operation of a checkout has made.
+pub(super) fn list_autostashes(
+    refs: &GitRefs<'_>,
+    checkout: &[u8],
+) -> RepositoryResult<Vec<Vec<u8>>> {
+    let mut ids = Vec::new();
+    for name in AUTOSTASHES {
+        let path = join_paths(checkout, name);
+        if is_ref_storage(name) {
+            ids.extend(refs.value(&path)?);
+        } else {
+            ids.push(refs.dir.read(&path)?.trim_ascii().to_vec());
+        }
+    }
+    ids.retain(|id| !id.is_empty());
+    Ok(ids)
+}
+
+/// A checkout of the merged repository.
+pub(super) struct KeptCheckout {
+    pub(super) path: Vec<u8>,
+    /// The path on the sides, which differs if the plan moves the checkout.
+    pub(super) source: Vec<u8>,
+    /// The sides that have the checkout, with the winner first.
+    pub(super) sides: Vec<RepositorySide>,
+}
+
+impl KeptCheckout {
+    /// Returns the side whose `HEAD` stays.
+    pub(super) fn winner(&self) -> RepositorySide {
+        self.sides[0]
+    }
+}
+
 /// Where a checkout stands.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct HeadPosition {
+pub(super) struct HeadPosition {
     /// The value of `HEAD`.
     head: Option<Vec<u8>>,
     /// The commit that `HEAD` leads to. A new branch has none.
-    commit: Option<Vec<u8>>,
+    pub(super) commit: Option<Vec<u8>>,
 }
 
 impl HeadPosition {
-    fn read(refs: &GitRefs<'_>, checkout: &[u8]) -> RepositoryResult<Self> {
+    pub(super) fn read(refs: &GitRefs<'_>, checkout: &[u8]) -> RepositoryResult<Self> {
         let mut position = Self {
             head: refs.head(checkout)?,
             commit: None,
@@ -87,10 +122,10 @@ impl HeadPosition {
         objects: &RepositoryObjects<'_>,
     ) -> Option<StagedChanges> {
         let head = match &self.commit {
-            Some(commit) => Some(parse_id(commit)?),
+            Some(commit) => Some(RepositoryObjectId::from_hex(commit)?),
             None => None,
         };
-        IndexTrees::new(index)?.changes_since(head, objects)
+        IndexTrees::new(index, objects.format)?.changes_since(head, objects)
     }
 }
 
@@ -108,13 +143,41 @@ fn branches_in_use(refs: &GitRefs<'_>, checkout: &[u8]) -> RepositoryResult<Vec<
 }
 
 /// Lets the branches that a side's checkout relies on keep that side's values.
-pub(super) fn hold_branches(
+fn hold_branches(
     refs: &mut RefMerge<'_, '_>,
     checkout: &[u8],
     side: RepositorySide,
 ) -> RepositoryResult<()> {
     for branch in branches_in_use(&refs.sides[side], checkout)? {
         refs.hold(&branch, side);
+    }
+    Ok(())
+}
+
+/// Lets the checkouts that only one side has keep their commits. If another checkout holds the branch
+/// at another commit, `HEAD` is detached, because the index and the files would not match the branch.
+pub(super) fn hold_positions(
+    refs: &mut RefMerge<'_, '_>,
+    checkouts: &[KeptCheckout],
+) -> RepositoryResult<()> {
+    let mut ranked = Vec::new();
+    for checkout in checkouts.iter().filter(|kept| kept.sides.len() == 1) {
+        let side = checkout.winner();
+        let position = HeadPosition::read(&refs.sides[side], &checkout.source)?;
+        let chosen = position.branch().and_then(|name| refs.chosen_side(name));
+        ranked.push((chosen != Some(side), checkout, position));
+    }
+    // A branch stays with the side that has won it. No order may depend on which side is the own.
+    ranked.sort_by_key(|(has_lost, checkout, _)| (*has_lost, &checkout.path));
+
+    for (_, checkout, position) in ranked {
+        hold_branches(refs, &checkout.source, checkout.winner())?;
+        if let Some(branch) = position.branch()
+            && position.commit.is_some()
+            && refs.value(branch)? != position.commit
+        {
+            refs.set(&join_paths(&checkout.path, b"HEAD"), position.commit);
+        }
     }
     Ok(())
 }
@@ -131,16 +194,19 @@ enum IndexActivity {
 /// The index of a checkout in one state.
 enum CheckoutIndex {
     Parsed(GitIndex),
-    /// A split or damaged index.
-    Opaque,
+    Damaged,
     /// A large file whose content is not on this node.
     NotHere,
 }
 
 impl CheckoutIndex {
-    fn read(checkout: &StateDirectory<'_>) -> RecordResult<Self> {
-        Ok(match if_here(checkout.read(b"index"))? {
-            Some(bytes) => GitIndex::parse(&bytes).map_or(Self::Opaque, Self::Parsed),
+    fn read(checkout: &StateDirectory<'_>, repo: &RepositorySides<'_>) -> RecordResult<Self> {
+        Ok(match if_here(GitIndex::read(checkout))? {
+            Some(Some(mut index)) => {
+                expand_sparse(&mut index, &repo.objects);
+                Self::Parsed(index)
+            }
+            Some(None) => Self::Damaged,
             None => Self::NotHere,
         })
     }
@@ -148,7 +214,7 @@ impl CheckoutIndex {
     fn parsed(&self) -> Option<&GitIndex> {
         match self {
             Self::Parsed(index) => Some(index),
-            Self::Opaque | Self::NotHere => None,
+            Self::Damaged | Self::NotHere => None,
         }
     }
 }
@@ -183,23 +249,31 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
         path: &'b [u8],
     ) -> RepositoryResult<Self> {
         let base_position = HeadPosition::read(&refs.base, path)?;
-        let base_index = CheckoutIndex::read(&repo.base.subdirectory(path)?)?;
+        let base_index = CheckoutIndex::read(&repo.base.subdirectory(path)?, repo)?;
         let sides = for_both(|side| {
             let dir = repo.sides[side].subdirectory(path)?;
             let position = HeadPosition::read(&refs.sides[side], path)?;
-            let index = CheckoutIndex::read(&dir)?;
+            let index = CheckoutIndex::read(&dir, repo)?;
             let mtime_of =
                 |name: &[u8]| RecordResult::Ok(dir.file(name)?.map_or(0, |entry| entry.mtime));
             let mut has_operation = false;
             for name in OPERATIONS {
-                has_operation |= dir.entry(name)?.is_some();
+                has_operation |= if is_ref_storage(name) {
+                    refs.sides[side].value(&join_paths(path, name))?.is_some()
+                } else {
+                    dir.entry(name)?.is_some()
+                };
             }
-            let moved_at = mtime_of(b"HEAD")?.max(mtime_of(b"logs/HEAD")?);
+            let moved_at = if refs.sides[side].is_reftable {
+                refs.sides[side].table_time(path, b"HEAD")?
+            } else {
+                mtime_of(b"HEAD")?.max(mtime_of(b"logs/HEAD")?)
+            };
             RepositoryResult::Ok(SideCheckout {
                 activity: index_activity(repo, path, side, [&base_index, &index])?,
-                has_moved: position != base_position || has_taken_step(repo, path, side)?,
+                has_moved: position != base_position || has_taken_step(refs, path, side)?,
                 has_operation,
-                moved_at: moved_at.max(mtime_of(TABLE_LIST)?),
+                moved_at,
                 index_mtime: mtime_of(b"index")?,
                 dir: dir.clone(),
                 position,
@@ -296,9 +370,10 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
 
     fn take_state(&self, winner: RepositorySide, patch: &mut TreePatch) -> RecordResult<()> {
         for (path, inner) in own_paths(self.repo, self.path) {
-            // The main checkout shares its reftable with all refs.
-            let is_own_table = !self.path.is_empty() && inner.starts_with(REFTABLE_DIR);
-            if matches!(inner, b"HEAD" | b"index") || is_operation_path(inner) || is_own_table {
+            // The loser may have expired the shared part of the winner's index.
+            let is_shared_index = inner.starts_with(SHARED_INDEX_PREFIX)
+                && self.sides[winner].dir.file(inner)?.is_some();
+            if matches!(inner, b"HEAD" | b"index") || is_operation_path(inner) || is_shared_index {
                 self.repo.take(path, winner, patch)?;
             }
         }
@@ -337,10 +412,9 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
             }
         }
 
-        for path in AUTOSTASHES {
-            let text = lost.dir.read(path)?;
-            if !text.is_empty() && text != won.dir.read(path)? {
-                let id = text.trim_ascii();
+        let kept = list_autostashes(&refs.sides[loser.other()], self.path)?;
+        for id in &list_autostashes(&refs.sides[loser], self.path)? {
+            if !kept.contains(id) {
                 let what = [
                     saved_refs::STASH_PREFIX.as_bytes(),
                     saved_refs::short_id(id),
@@ -352,7 +426,11 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
     }
 
     /// Returns what the loser has staged since the base, or `None` if that cannot be told.
-    fn find_staged(&self, loser: RepositorySide) -> RepositoryResult<Option<StagedChanges>> {
+    fn find_staged(
+        &self,
+        loser: RepositorySide,
+        refs: &RefMerge<'_, '_>,
+    ) -> RepositoryResult<Option<StagedChanges>> {
         let [won, lost] = [loser.other(), loser].map(|side| &self.sides[side]);
         let is_at_base = lost.position.commit == self.base_position.commit;
         if lost.activity == IndexActivity::None && is_at_base {
@@ -366,6 +444,7 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
         if let Some(base) = self.base_index.parsed().filter(|_| is_at_base) {
             let paths = base.differences(index);
             let mut changes: StagedChanges = paths
+                .filter(|path| !base.stages_the_same(index, path))
                 .map(|path| (path.to_vec(), base.objects_at(path)))
                 .collect();
             // To unstage a change means nothing once the winner has committed or left it.
@@ -380,8 +459,19 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
             return Ok(Some(changes));
         }
 
-        // The commit cannot be read. `git add` clears the index's tree, but a soft reset does not.
-        let log = lost.dir.read(b"logs/HEAD")?;
+        // A readable commit has another tree than the index. If only the index's tree is readable,
+        // an aborted commit may have written it.
+        let objects = &self.repo.objects[loser];
+        let tree = IndexTrees::new(index, objects.format).map(|trees| trees.root);
+        let commit = lost.position.commit.as_deref();
+        let ids = [tree, commit.and_then(RepositoryObjectId::from_hex)];
+        if ids.iter().flatten().any(|id| objects.find(*id).is_some()) {
+            return Ok(None);
+        }
+
+        // `git add` clears the index's tree, but a soft reset does not.
+        let log = refs.sides[loser].log(&join_paths(self.path, b"logs/HEAD"))?;
+        let log = log.unwrap_or_default();
         let last_step = log.lines().next_back().unwrap_or_default();
         let is_fresh = index.knows_its_tree && !last_step.contains_str("\treset:");
         Ok(is_fresh.then(StagedChanges::new))
@@ -425,22 +515,28 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
         patch: &mut TreePatch,
     ) -> RepositoryResult<StagedChanges> {
         let loser = winner.other();
-        let Some(mut staged) = self.find_staged(loser)? else {
+        let Some(mut staged) = self.find_staged(loser, refs)? else {
             self.save_index(loser, refs, patch)?;
             return Ok(StagedChanges::new());
         };
         staged.retain(|path, _| !outdated[loser].contains_key(path));
-        if staged.is_empty() && outdated[winner].is_empty() {
-            return Ok(staged);
-        }
 
         let [won, lost] = [winner, loser].map(|side| &self.sides[side]);
         let has_own_operation = |side: &SideCheckout<'_>| side.has_moved && side.has_operation;
         let mut is_complete = false;
         if let (Some(own), Some(other)) = (won.index.parsed(), lost.index.parsed())
+            && own.is_plain()
+            && other.is_plain()
             && !has_own_operation(won)
             && !has_own_operation(lost)
         {
+            if let Some(base) = self.base_index.parsed() {
+                staged.extend(find_new_marks(base, own, other));
+            }
+            if staged.is_empty() && outdated[winner].is_empty() {
+                return Ok(staged);
+            }
+
             let mut combined = own.clone();
             is_complete = apply_staged(&mut combined, other, &staged);
             for (path, committed) in &outdated[winner] {
@@ -449,7 +545,7 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
                 }
             }
             if combined.differences(own).next().is_some() {
-                match combined.encode() {
+                match combined.encode(self.repo.objects[winner].format) {
                     Some(bytes) => {
                         let path = self.repo.full_path(&join_paths(self.path, b"index"));
                         // An earlier time makes git distrust more `stat` data, never less.
@@ -465,7 +561,7 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
         Ok(staged)
     }
 
-    /// Saves the loser's index as a commit, or else as a file beside the index.
+    /// Saves the loser's index as a commit, or else as a conflict copy of the index.
     fn save_index(
         &self,
         loser: RepositorySide,
@@ -474,16 +570,18 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
     ) -> RepositoryResult<()> {
         let lost = &self.sides[loser];
         let name = self.saved_name(loser, b"staged")?;
-        let existing = RepositoryObjects::new(&self.repo.merged)?;
+        let format = self.repo.objects[loser].format;
+        let existing = RepositoryObjects::new(&self.repo.merged, format)?;
         let commit = lost.index.parsed().and_then(|index| {
-            let parent = lost.position.commit.as_deref().and_then(parse_id);
+            let parent = lost.position.commit.as_deref();
+            let parent = parent.and_then(RepositoryObjectId::from_hex);
             let seconds = lost.index_mtime / 1_000_000_000;
-            IndexTrees::new(index)?.commit(parent, seconds, "Staged changes\n", &existing)
+            IndexTrees::new(index, format)?.commit(parent, seconds, &existing)
         });
         let Some((id, files)) = commit else {
-            let node = split_last_name(split_last_name(&name).0).1;
-            let copy = join_paths(self.path, &[b"index.from-", node].concat());
-            patch.set_entry(self.repo.full_path(&copy), lost.dir.file(b"index")?);
+            if let Some(index) = lost.dir.file(b"index")? {
+                patch.keep_as_copy(&index);
+            }
             return Ok(());
         };
 
@@ -491,12 +589,12 @@ impl<'a, 'b> CheckoutMerge<'a, 'b> {
             let path = self.repo.full_path(&join_paths(b"objects", &path));
             patch.set_bytes(path, bytes, lost.index_mtime);
         }
-        refs.save(loser, name, id.to_string().as_bytes())
+        refs.save(loser, name, &id.to_hex())
     }
 }
 
 /// Lists the changed paths of a checkout, from the git directory and from the checkout.
-fn own_paths<'a>(
+pub(super) fn own_paths<'a>(
     repo: &'a RepositorySides<'_>,
     checkout: &'a [u8],
 ) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
@@ -508,12 +606,22 @@ fn own_paths<'a>(
 
 /// Returns whether a side has begun, continued or ended an operation.
 fn has_taken_step(
-    repo: &RepositorySides<'_>,
+    refs: &RefMerge<'_, '_>,
     checkout: &[u8],
     side: RepositorySide,
-) -> RecordResult<bool> {
-    for (path, inner) in own_paths(repo, checkout) {
-        if is_operation_path(inner) && repo.versions(path)?.is_changed_by(side) {
+) -> RepositoryResult<bool> {
+    for (path, inner) in own_paths(refs.repo, checkout) {
+        let is_step = is_operation_path(inner) && !is_ref_storage(inner);
+        if is_step && refs.repo.versions(path)?.is_changed_by(side) {
+            return Ok(true);
+        }
+    }
+
+    let mut names = refs.base.own_names(checkout)?;
+    names.extend(refs.sides[side].own_names(checkout)?);
+    for name in names.iter().filter(|name| is_operation_path(name)) {
+        let path = join_paths(checkout, name);
+        if refs.base.value(&path)? != refs.sides[side].value(&path)? {
             return Ok(true);
         }
     }
@@ -538,12 +646,18 @@ fn index_activity(
                 None => IndexActivity::None,
             }
         }
-        // To stage new content writes an object.
-        [_, CheckoutIndex::Opaque] if !repo.has_worked_below(b"objects", side)? => {
-            IndexActivity::None
-        }
         _ => IndexActivity::Unknown,
     })
+}
+
+/// Returns the entries in which `other` has changed only a mark, as new sparse patterns do, and which
+/// `own` has left alone.
+fn find_new_marks(base: &GitIndex, own: &GitIndex, other: &GitIndex) -> StagedChanges {
+    let marked = base.differences(other).filter(|path| {
+        base.stages_the_same(other, path) && own.objects_at(path) == base.objects_at(path)
+    });
+    let changes = marked.map(|path| (path.to_vec(), base.objects_at(path)));
+    changes.collect()
 }
 
 /// Copies the `staged` paths of `other` into `index`, where `index` still has what they replace.

@@ -110,6 +110,20 @@ impl GitConfig {
         Some(Self { sections })
     }
 
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut text = Vec::new();
+        for section in &self.sections {
+            text.extend(&section.header);
+            for line in &section.lines {
+                text.extend(&line.text);
+                if !text.ends_with(b"\n") {
+                    text.push(b'\n');
+                }
+            }
+        }
+        text
+    }
+
     /// Lists the variables with the names of their sections, in the order of the file.
     pub(super) fn variables(&self) -> impl Iterator<Item = (&[u8], &ConfigLine)> {
         self.sections.iter().flat_map(|section| {

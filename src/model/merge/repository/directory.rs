@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
+use cellfs_storage::chunk::Sha256;
 use cellfs_storage::git::objects::{ObjectError, ObjectKind};
 
 use crate::merge::intent::IntentContext;
@@ -20,6 +21,11 @@ const WHOLE_FILE_BYTES_MAX: u32 = 256 << 20;
 pub trait StoredContentReader {
     /// Returns the length of the large file with the manifest `head`.
     fn len(&self, head: &Oid) -> Option<u64>;
+
+    /// Returns the hash of the whole file, which the manifest has even if the content is elsewhere.
+    fn sha256(&self, _head: &Oid) -> Option<Sha256> {
+        None
+    }
 
     /// Returns up to `len` bytes from `offset`, or `None` if this node lacks some of them.
     fn read(&self, head: &Oid, offset: u64, len: u32) -> Option<Vec<u8>>;
@@ -110,6 +116,11 @@ impl<'a> StateDirectory<'a> {
             large: self.large,
             dirs,
         }
+    }
+
+    /// Returns the root directory of the same state.
+    pub(crate) fn volume_root(&self) -> Self {
+        Self::root(self.at, self.large)
     }
 
     pub(crate) fn subdirectory(&self, path: &[u8]) -> RecordResult<Self> {

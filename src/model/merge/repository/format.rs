@@ -1,4 +1,4 @@
-//! Decides from its `config` whether cellfs knows the format of a repository.
+//! Reads the format of a repository from its `config`, and decides whether cellfs knows it.
 //!
 //! The rules are those of `gitrepository-layout(5)` for `core.repositoryFormatVersion`. A program
 //! that does not know an extension must not change the repository. Pure. Threads: any.
@@ -6,8 +6,37 @@
 use bstr::ByteSlice;
 
 use super::config::GitConfig;
+use super::object_ids::GitObjectFormat;
 
 pub(crate) const CONFIG: &[u8] = b"config";
+
+/// What a `config` says about the files of its repository.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RepositoryFormat {
+    pub(super) objects: GitObjectFormat,
+    pub(super) is_reftable: bool,
+    /// git compares the executable bit of a working file with the index.
+    pub(super) has_file_modes: bool,
+}
+
+impl RepositoryFormat {
+    /// Takes git's defaults for what the text does not say.
+    pub(super) fn parse(config: &[u8]) -> Self {
+        let config = GitConfig::parse(config).unwrap_or_default();
+        let has_extensions = config.value("core", "repositoryformatversion").is_some();
+        let extension = |name| config.value("extensions", name).filter(|_| has_extensions);
+        let file_modes = config.value("core", "filemode").unwrap_or(b"true");
+        let file_modes = file_modes.to_ascii_lowercase();
+        Self {
+            objects: match extension("objectformat") {
+                Some(b"sha256") => GitObjectFormat::Sha256,
+                _ => GitObjectFormat::Sha1,
+            },
+            is_reftable: extension("refstorage") == Some(b"reftable"),
+            has_file_modes: !matches!(&file_modes[..], b"" | b"0" | b"false" | b"no" | b"off"),
+        }
+    }
+}
 
 /// Returns whether the text of a git directory's `config` names a version or an extension that
 /// cellfs does not know. A text with a syntax error may name anything, and an empty one names nothing.

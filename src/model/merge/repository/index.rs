@@ -1,15 +1,16 @@
 //! Reads and writes git's index, in the format that `gitformat-index(5)` describes.
 //!
 //! Entries keep their raw `stat` data, so git need not hash the files of a rewritten index again.
-//! Pure. Threads: any.
+//! A split index is read as one, and written as one file, which git splits again. Threads: any.
 
 use std::collections::BTreeMap;
 
-use cellfs_base::id::Oid;
+use super::directory::{RepositoryResult, StateDirectory};
+use super::object_ids::{GitObjectFormat, OBJECT_FORMATS, RepositoryObjectId};
+use super::other_files::SHARED_INDEX_PREFIX;
+use crate::record::git_tree::TREE;
 
 const SIGNATURE: &[u8] = b"DIRC";
-const SHA1_BYTES: usize = 20;
-const SHA256_BYTES: usize = 32;
 /// Ten numbers precede the object id of an entry: two times, device, inode, mode, owners and size.
 const STAT_BYTES: usize = 40;
 /// The position of the mode among the numbers of the `stat` data.
@@ -25,7 +26,7 @@ const PATH_BYTES_MAX: usize = 4096;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StagedObject {
     pub(crate) mode: u32,
-    pub(crate) id: Vec<u8>,
+    pub(crate) id: RepositoryObjectId,
     /// The stage of a merge and the flags, without the length of the name.
     flags: u16,
     extended_flags: u16,
@@ -33,13 +34,25 @@ pub(crate) struct StagedObject {
 
 impl StagedObject {
     /// Returns the object as a checkout of a tree's entry stages it.
-    pub(crate) fn from_tree(mode: u32, id: Oid) -> Self {
+    pub(crate) fn from_tree(mode: u32, id: RepositoryObjectId) -> Self {
         Self {
             mode,
-            id: id.as_slice().to_vec(),
+            id,
             flags: 0,
             extended_flags: 0,
         }
+    }
+
+    /// Returns the object as a sparse checkout stages it without a file.
+    pub(super) fn left_out(mut self) -> Self {
+        self.extended_flags |= SKIP_WORKTREE;
+        self
+    }
+
+    /// Returns whether a commit would get the same from both entries.
+    fn has_same_content(&self, other: &Self) -> bool {
+        let content = |it: &Self| (it.mode, it.id, it.stage(), it.is_intent_to_add());
+        content(self) == content(other)
     }
 
     /// Returns 0, or 1 to 3 for the base and the two sides of an unmerged path.
@@ -66,13 +79,6 @@ pub(crate) struct GitIndexEntry {
 }
 
 impl GitIndexEntry {
-    /// Returns whether git last saw the staged content in a file of this time and length.
-    pub(crate) fn has_stat(&self, mtime_ns: i64, len: u64) -> bool {
-        let seconds = i64::from(stat_field(&self.stat, 2));
-        let nanoseconds = i64::from(stat_field(&self.stat, 3));
-        seconds * 1_000_000_000 + nanoseconds == mtime_ns && self.has_len(len)
-    }
-
     /// Returns whether git last saw the staged content in a file of this length.
     pub(crate) fn has_len(&self, len: u64) -> bool {
         u64::from(stat_field(&self.stat, 9)) == len % (1 << 32)
@@ -90,8 +96,18 @@ pub(crate) struct GitIndex {
     pub(crate) paths: BTreeMap<Vec<u8>, Vec<GitIndexEntry>>,
     /// The index names the tree of all its entries, as it does after a commit or a checkout.
     pub(crate) knows_its_tree: bool,
-    /// The index has a part that [`Self::encode`] would lose.
-    is_read_only: bool,
+    /// The index has an extension that git needs and [`Self::encode`] would lose.
+    has_unknown_part: bool,
+}
+
+/// The content of one file, which may be a part of a split index.
+struct GitIndexFile<'a> {
+    /// The entries in their order. An entry that replaces one of the shared file has no path.
+    entries: Vec<(Vec<u8>, GitIndexEntry)>,
+    /// The id of the shared file, and the bitmaps of its deleted and its replaced entries.
+    link: Option<(RepositoryObjectId, &'a [u8])>,
+    knows_its_tree: bool,
+    has_unknown_part: bool,
 }
 
 /// The bytes of an index that are still to be read.
@@ -121,7 +137,7 @@ impl<'a> IndexCursor<'a> {
     fn entry(&mut self, version: u32, id_len: usize, path: &mut Vec<u8>) -> Option<GitIndexEntry> {
         let remaining_before = self.0.len();
         let stat: [u8; STAT_BYTES] = self.bytes(STAT_BYTES)?.try_into().ok()?;
-        let id = self.bytes(id_len)?.to_vec();
+        let id = RepositoryObjectId::new(self.bytes(id_len)?)?;
         let flags = self.u16()?;
         let extended_flags = if flags & HAS_EXTENDED_FLAGS == 0 {
             0
@@ -164,30 +180,28 @@ pub(crate) fn read_offset_number(bytes: &mut &[u8]) -> Option<u64> {
     Some(number)
 }
 
-impl GitIndex {
-    /// Parses an index. A missing file, and so no bytes, is an empty index. Returns `None` for a
-    /// damaged index, and for a split index, whose entries are in another file.
-    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
-        if bytes.is_empty() {
-            return Some(Self::default());
-        }
+impl<'a> GitIndexFile<'a> {
+    fn parse(bytes: &'a [u8]) -> Option<Self> {
         // The file does not name its hash function, but only one length of ids fits.
-        Self::parse_with(bytes, SHA1_BYTES).or_else(|| Self::parse_with(bytes, SHA256_BYTES))
+        let mut formats = OBJECT_FORMATS.into_iter();
+        formats.find_map(|format| Self::parse_with(bytes, format.id_len()))
     }
 
-    fn parse_with(bytes: &[u8], id_len: usize) -> Option<Self> {
+    fn parse_with(bytes: &'a [u8], id_len: usize) -> Option<Self> {
         let without_checksum = &bytes[..bytes.len().checked_sub(id_len)?];
         let mut cursor = IndexCursor(without_checksum.strip_prefix(SIGNATURE)?);
         let version = cursor.u32().filter(|version| (2..=4).contains(version))?;
-        let mut index = Self {
-            is_read_only: id_len != SHA1_BYTES,
-            ..Self::default()
+        let mut file = Self {
+            entries: Vec::new(),
+            link: None,
+            knows_its_tree: false,
+            has_unknown_part: false,
         };
 
         let mut path = Vec::new();
         for _ in 0..cursor.u32()? {
             let entry = cursor.entry(version, id_len, &mut path)?;
-            index.paths.entry(path.clone()).or_default().push(entry);
+            file.entries.push((path.clone(), entry));
         }
 
         while !cursor.0.is_empty() {
@@ -195,14 +209,109 @@ impl GitIndex {
             let len = usize::try_from(cursor.u32()?).ok()?;
             let data = cursor.bytes(len)?;
             match name {
-                b"link" => return None,
+                b"link" => {
+                    let (id, bitmaps) = data.split_at_checked(id_len)?;
+                    if id.iter().any(|byte| *byte != 0) {
+                        file.link = Some((RepositoryObjectId::new(id)?, bitmaps));
+                    }
+                }
+                // A sparse index names its tree after `git add` too. `TREE` comes earlier.
+                b"sdir" => file.knows_its_tree = false,
                 // The root comes first, with an empty name. A count of -1 marks it as outdated.
-                b"TREE" => index.knows_its_tree = !data.starts_with(b"\0-"),
+                b"TREE" => file.knows_its_tree = !data.starts_with(b"\0-"),
                 // Only extensions with a capital letter are optional.
-                _ => index.is_read_only |= !name[0].is_ascii_uppercase(),
+                _ => file.has_unknown_part |= !name[0].is_ascii_uppercase(),
             }
         }
-        Some(index)
+        Some(file)
+    }
+
+    /// Adds the entries of the `shared` file, as the `bitmaps` say.
+    fn join_shared(mut self, shared: &[u8], bitmaps: &[u8]) -> Option<Self> {
+        let shared = GitIndexFile::parse(shared).filter(|shared| shared.link.is_none())?;
+        let mut rows = Vec::from_iter(shared.entries.into_iter().map(Some));
+        let mut own = self.entries.into_iter();
+        if !bitmaps.is_empty() {
+            let (deleted, rest) = gix_bitmap::ewah::decode(bitmaps).ok()?;
+            let (replaced, _) = gix_bitmap::ewah::decode(rest).ok()?;
+            replaced.for_each_set_bit(|row| {
+                rows.get_mut(row)?.as_mut()?.1 = own.next()?.1;
+                Some(())
+            })?;
+            deleted.for_each_set_bit(|row| rows.get_mut(row)?.take().map(drop))?;
+        }
+
+        self.entries = rows.into_iter().flatten().chain(own).collect();
+        self.link = None;
+        Some(self)
+    }
+
+    /// Returns `None` if entries are in another file.
+    fn into_index(self) -> Option<GitIndex> {
+        let mut paths: BTreeMap<_, Vec<GitIndexEntry>> = BTreeMap::new();
+        for (path, entry) in self.entries {
+            let stages = paths.entry(path).or_default();
+            // An entry of a split index's own file wins over the shared one.
+            stages.retain(|other| other.object.stage() != entry.object.stage());
+            stages.push(entry);
+            stages.sort_by_key(|entry| entry.object.stage());
+        }
+        self.link.is_none().then_some(GitIndex {
+            paths,
+            knows_its_tree: self.knows_its_tree,
+            has_unknown_part: self.has_unknown_part,
+        })
+    }
+}
+
+impl GitIndex {
+    /// Parses an index. A missing file, and so no bytes, is an empty index. Returns `None` for a
+    /// damaged index, and for a split index, whose entries are in another file.
+    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
+        if bytes.is_empty() {
+            return Some(Self::default());
+        }
+        GitIndexFile::parse(bytes)?.into_index()
+    }
+
+    /// Reads the index of a checkout, split or not. Returns `None` if it is damaged.
+    pub(crate) fn read(checkout: &StateDirectory<'_>) -> RepositoryResult<Option<Self>> {
+        let bytes = checkout.read(b"index")?;
+        if bytes.is_empty() {
+            return Ok(Some(Self::default()));
+        }
+        let mut file = GitIndexFile::parse(&bytes);
+        if let Some((id, bitmaps)) = file.as_ref().and_then(|file| file.link) {
+            let shared = checkout.read(&[SHARED_INDEX_PREFIX, &id.to_hex()].concat())?;
+            file = file.and_then(|file| file.join_shared(&shared, bitmaps));
+        }
+        Ok(file.and_then(GitIndexFile::into_index))
+    }
+
+    /// Returns whether an entry can have a path.
+    pub(super) fn can_hold(path: &[u8]) -> bool {
+        path.len() <= PATH_BYTES_MAX
+    }
+
+    /// Lists the entries of a sparse index that stand for whole trees.
+    pub(super) fn sparse_directories(&self) -> impl Iterator<Item = (Vec<u8>, RepositoryObjectId)> {
+        self.paths.iter().filter_map(|(path, entries)| {
+            let object = &entries.first()?.object;
+            (object.mode == TREE).then(|| (path.clone(), object.id))
+        })
+    }
+
+    /// Returns whether the index has an entry for each file, and nothing else that git needs.
+    pub(super) fn is_plain(&self) -> bool {
+        !self.has_unknown_part && self.sparse_directories().next().is_none()
+    }
+
+    /// Returns whether two indexes stage the same at a path, apart from marks such as that of a
+    /// sparse checkout.
+    pub(super) fn stages_the_same(&self, other: &Self, path: &[u8]) -> bool {
+        let [own, other] = [self, other].map(|index| index.objects_at(path));
+        let mut pairs = own.iter().zip(&other);
+        own.len() == other.len() && pairs.all(|(own, other)| own.has_same_content(other))
     }
 
     /// Returns what the index says about a path.
@@ -246,11 +355,12 @@ impl GitIndex {
 
     /// Encodes the entries without extensions, which are caches. Returns `None` if that would lose
     /// a part of the index.
-    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
-        if self.is_read_only {
+    pub(crate) fn encode(&self, format: GitObjectFormat) -> Option<Vec<u8>> {
+        let entries = self.paths.values().flatten();
+        let is_foreign = |entry: &GitIndexEntry| entry.object.id.format != format;
+        if !self.is_plain() || entries.clone().any(is_foreign) {
             return None;
         }
-        let entries = self.paths.values().flatten();
         let is_extended = |entry: &GitIndexEntry| entry.object.extended_flags != 0;
         let version: u32 = if entries.clone().any(is_extended) {
             3
@@ -267,7 +377,7 @@ impl GitIndex {
                 let start = out.len();
                 let flags = entry.object.flags | path_len;
                 out.extend(entry.stat);
-                out.extend(&entry.object.id);
+                out.extend(entry.object.id.as_slice());
                 if is_extended(entry) {
                     out.extend((flags | HAS_EXTENDED_FLAGS).to_be_bytes());
                     out.extend(entry.object.extended_flags.to_be_bytes());
@@ -280,9 +390,9 @@ impl GitIndex {
             }
         }
 
-        let mut hasher = gix_hash::hasher(gix_hash::Kind::Sha1);
+        let mut hasher = format.hasher();
         hasher.update(&out);
-        out.extend(hasher.try_finalize().ok()?.as_slice());
+        out.extend(hasher.finish()?.as_slice());
         Some(out)
     }
 }

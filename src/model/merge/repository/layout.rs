@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use bstr::ByteSlice;
 use cellfs_base::id::FileId;
 
+use super::config::GitConfig;
 use super::directory::{
     StateDirectory, components, if_here, join_paths, split_last_name, strip_directory,
 };
@@ -19,11 +20,22 @@ use crate::record::model::FileKind;
 
 /// The directory in a git directory that holds the checkouts of linked working trees.
 pub(crate) const LINKED_CHECKOUTS: &[u8] = b"worktrees";
+/// The file below `objects` that lists the directories from which a repository borrows objects.
+pub(super) const ALTERNATES: &[u8] = b"info/alternates";
+/// At most this many alternates are read, including those of alternates.
+const ALTERNATES_MAX: usize = 64;
 
 /// Returns whether git would use a file of this name as a lock, if it is in a git directory.
 #[must_use]
 pub fn is_lock_name(name: &[u8]) -> bool {
     name.ends_with(b".lock") || name == b"gc.pid" || name == b"packed-refs.new"
+}
+
+/// Returns whether a running git takes a file of this name for unchanged while its inode stays. It
+/// would then write its old list of reftables over the new one.
+#[must_use]
+pub fn needs_new_inode(name: &[u8]) -> bool {
+    name == b"tables.list"
 }
 
 /// Returns whether git takes locks below an entry of a git directory. Other programs keep their
@@ -171,8 +183,9 @@ impl<'a> RepositoryLayout<'a> {
         let dir = self.root.subdirectory(checkout)?;
         let back_link = if_here(dir.read(b"gitdir"))?.unwrap_or_default();
         let config = if_here(dir.read(b"config"))?.unwrap_or_default();
+        let config = GitConfig::parse(&config).unwrap_or_default();
         let linked = back_link.trim_ascii().strip_suffix(b"/.git");
-        let Some(target) = linked.or_else(|| configured_working_tree(&config)) else {
+        let Some(target) = linked.or_else(|| config.value("core", "worktree")) else {
             return Ok(None);
         };
         for candidate in paths_in_volume(checkout, target) {
@@ -184,23 +197,41 @@ impl<'a> RepositoryLayout<'a> {
     }
 }
 
-/// Returns the value of `core.worktree`, in the form in which git writes it for a submodule.
-fn configured_working_tree(config: &[u8]) -> Option<&[u8]> {
-    let mut lines = config.lines().map(<[u8]>::trim_ascii);
-    let value = lines.find_map(|line| line.strip_prefix(b"worktree = "))?;
-    Some(value.trim_with(|character| character == '"'))
+/// Lists the directories of the volume from which the directory `objects` borrows, directly or not.
+pub(super) fn list_alternates<'a>(
+    objects: &StateDirectory<'a>,
+) -> RecordResult<Vec<StateDirectory<'a>>> {
+    let mut layout = RepositoryLayout::new(objects.volume_root());
+    let mut found = vec![objects.clone()];
+    let mut next = 0;
+    while let Some(dir) = found.get(next).cloned() {
+        next += 1;
+        let text = if_here(dir.read(ALTERNATES))?.unwrap_or_default();
+        let Some(id) = dir.dirs.first().filter(|_| !text.is_empty()) else {
+            continue;
+        };
+        let Some(path) = layout.place_of(*id)?.map(|place| place.path.clone()) else {
+            continue;
+        };
+
+        let targets = text.lines().filter(|line| !line.starts_with(b"#"));
+        for candidate in targets.flat_map(|target| paths_in_volume(&path, target)) {
+            let lender = layout.root.subdirectory(&candidate)?;
+            let is_new = found.iter().all(|other| other.dirs != lender.dirs);
+            let has_objects = !candidate.is_empty() && !lender.dirs.is_empty();
+            if is_new && has_objects && found.len() <= ALTERNATES_MAX {
+                found.push(lender);
+            }
+        }
+    }
+    Ok(found.split_off(1))
 }
 
 /// Lists the paths in the volume that `target` may mean, when a file in `dir` names it. An absolute
 /// path begins with some node's mount point, so each of its ends is a candidate, the longest first.
 fn paths_in_volume(dir: &[u8], target: &[u8]) -> Vec<Vec<u8>> {
-    if target.starts_with(b"/") {
-        let names = Vec::from_iter(components(target));
-        let ends = (0..=names.len()).map(|start| names[start..].join(&b'/'));
-        return ends.collect();
-    }
-
-    let mut names = Vec::from_iter(components(dir));
+    let is_absolute = target.starts_with(b"/");
+    let mut names = Vec::from_iter(components(dir).filter(|_| !is_absolute));
     for name in components(target) {
         match name {
             b"." => {}
@@ -209,7 +240,9 @@ fn paths_in_volume(dir: &[u8], target: &[u8]) -> Vec<Vec<u8>> {
             _ => names.push(name),
         }
     }
-    vec![names.join(&b'/')]
+    let last_start = if is_absolute { names.len() } else { 0 };
+    let ends = (0..=last_start).map(|start| names[start..].join(&b'/'));
+    ends.collect()
 }
 
 /// Splits a path in a git directory into the checkout that it belongs to, and the rest.

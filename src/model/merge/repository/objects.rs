@@ -1,42 +1,75 @@
-//! Reads the objects of a repository in the folder, and keeps those that a concurrent `git gc` removed.
+//! Reads the objects of a repository in the folder, and those that it borrows from another one there.
 //!
 //! An object that is damaged, very long or not on this node counts as unknown. Callers then take
 //! the choice that loses nothing. Threads: any.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{HashSet, VecDeque};
 use std::io::{self, BufReader, Read};
 use std::sync::Arc;
 
-use cellfs_base::id::Oid;
-use cellfs_storage::git::object_files::{decode_loose, parse_pack_index, read_from_pack};
-use cellfs_storage::git::objects::{GitObject, ObjectKind};
+use bstr::ByteSlice;
+use cellfs_storage::git::object_files::{PackIndexFile, decode_loose};
+use cellfs_storage::git::objects::{GitObject, ObjectKind, split_mode};
 
-use super::directory::{StateDirectory, if_here, join_paths, split_last_name};
-use super::patch::TreePatch;
-use super::sides::{BOTH_SIDES, RepositorySide, RepositorySides};
+use super::directory::StateDirectory;
+use super::layout::list_alternates;
+use super::object_ids::{GitObjectFormat, RepositoryObjectId};
 use crate::merge::visible::VisibleEntry;
 use crate::record::RecordResult;
-use crate::record::git_commit::{self, GitCommit};
+use crate::record::git_tree::TREE;
 use crate::record::model::FileKind;
 
-/// Only commits and trees are read, which are far shorter.
+/// Mostly commits and trees are read, which are far shorter.
 const OBJECT_BYTES_MAX: u64 = 32 << 20;
-/// The search for an ancestor gives up after this many commits.
+/// A walk through the history gives up after this many commits.
 const ANCESTORS_MAX: usize = 2_000;
+
+/// What a commit refers to.
+pub(super) struct RepositoryCommit {
+    pub(super) tree: RepositoryObjectId,
+    pub(super) parents: Vec<RepositoryObjectId>,
+}
+
+/// An entry of a tree.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct RepositoryTreeEntry {
+    pub(super) mode: u32,
+    pub(super) name: Vec<u8>,
+    pub(super) id: RepositoryObjectId,
+}
+
+impl RepositoryTreeEntry {
+    pub(super) fn is_tree(&self) -> bool {
+        self.mode == TREE
+    }
+}
 
 /// A pack and its index.
 struct IndexedPack {
     entry: VisibleEntry,
-    offsets: Vec<(Oid, u64)>,
+    index: Arc<Vec<u8>>,
     /// The bytes of a pack that is no large file, once they are needed.
     small: OnceCell<Option<Arc<Vec<u8>>>>,
 }
 
-/// The objects of a git directory in one state.
-pub(super) struct RepositoryObjects<'a> {
+impl IndexedPack {
+    fn index_for(&self, id: RepositoryObjectId) -> Option<PackIndexFile<'_>> {
+        PackIndexFile::parse(&self.index, id.format.id_len())
+    }
+}
+
+/// One directory `objects`.
+struct ObjectDirectory<'a> {
     dir: StateDirectory<'a>,
     packs: OnceCell<Vec<IndexedPack>>,
+}
+
+/// The objects of a git directory in one state.
+pub(super) struct RepositoryObjects<'a> {
+    pub(super) format: GitObjectFormat,
+    own: ObjectDirectory<'a>,
+    alternates: OnceCell<Vec<ObjectDirectory<'a>>>,
 }
 
 /// Reads a pack from an offset.
@@ -66,23 +99,10 @@ impl Read for FolderPackReader<'_, '_> {
     }
 }
 
-pub(super) fn parse_id(hex: &[u8]) -> Option<Oid> {
-    Oid::from_hex(hex).ok()
-}
-
-/// Returns the path of a loose object below `objects`.
-pub(super) fn loose_path(id: Oid) -> Vec<u8> {
-    let mut path = id.to_string().into_bytes();
-    path.insert(2, b'/');
-    path
-}
-
-impl<'a> RepositoryObjects<'a> {
-    pub(super) fn new(git_dir: &StateDirectory<'a>) -> RecordResult<Self> {
-        Ok(Self {
-            dir: git_dir.subdirectory(b"objects")?,
-            packs: OnceCell::new(),
-        })
+impl<'a> ObjectDirectory<'a> {
+    fn new(dir: StateDirectory<'a>) -> Self {
+        let packs = OnceCell::new();
+        Self { dir, packs }
     }
 
     fn packs(&self) -> &[IndexedPack] {
@@ -95,36 +115,111 @@ impl<'a> RepositoryObjects<'a> {
 
     fn open_pack(&self, entry: VisibleEntry) -> Option<IndexedPack> {
         let stem = entry.name.as_bytes().strip_suffix(b".pack")?;
-        let index = self.dir.read(&[b"pack/", stem, b".idx"].concat()).ok()?;
         Some(IndexedPack {
-            offsets: parse_pack_index(&index)?,
+            index: self.dir.read(&[b"pack/", stem, b".idx"].concat()).ok()?,
             entry,
             small: OnceCell::new(),
         })
     }
 
-    /// Returns whether the repository is known to have an object.
-    pub(super) fn contains(&self, id: Oid) -> bool {
-        let is_in =
-            |pack: &IndexedPack| pack.offsets.binary_search_by_key(&id, |row| row.0).is_ok();
-        self.packs().iter().any(is_in) || matches!(self.dir.file(&loose_path(id)), Ok(Some(_)))
+    fn contains(&self, id: RepositoryObjectId) -> bool {
+        let mut indexes = self.packs().iter().filter_map(|pack| pack.index_for(id));
+        indexes.any(|index| index.offset_of(id.as_slice()).is_some())
+            || matches!(self.dir.file(&id.loose_path()), Ok(Some(_)))
     }
 
-    pub(super) fn find(&self, id: Oid) -> Option<GitObject> {
-        let loose = self.dir.read(&loose_path(id)).ok();
+    fn find(&self, id: RepositoryObjectId) -> Option<GitObject> {
+        let dir = &self.dir;
+        let loose = dir.read(&id.loose_path()).ok();
         let loose = loose.and_then(|bytes| decode_loose(bytes.as_slice(), OBJECT_BYTES_MAX));
         loose.or_else(|| {
             self.packs().iter().find_map(|pack| {
-                let dir = &self.dir;
                 let open = |offset| BufReader::new(FolderPackReader { dir, pack, offset });
-                read_from_pack(&pack.offsets, open, id, OBJECT_BYTES_MAX)
+                let index = pack.index_for(id)?;
+                index.read_object(open, id.as_slice(), OBJECT_BYTES_MAX)
             })
         })
     }
+}
 
-    pub(super) fn commit(&self, id: Oid) -> Option<GitCommit> {
-        let object = self.find(id)?;
-        git_commit::parse(&object.data).filter(|_| object.kind == ObjectKind::Commit)
+impl<'a> RepositoryObjects<'a> {
+    pub(super) fn new(git_dir: &StateDirectory<'a>, format: GitObjectFormat) -> RecordResult<Self> {
+        Ok(Self {
+            format,
+            own: ObjectDirectory::new(git_dir.subdirectory(b"objects")?),
+            alternates: OnceCell::new(),
+        })
+    }
+
+    fn directories(&self) -> impl Iterator<Item = &ObjectDirectory<'a>> {
+        let alternates = self.alternates.get_or_init(|| {
+            let dirs = list_alternates(&self.own.dir).unwrap_or_default();
+            dirs.into_iter().map(ObjectDirectory::new).collect()
+        });
+        std::iter::once(&self.own).chain(alternates)
+    }
+
+    /// Returns whether the git directory itself is known to have an object. An alternate does not
+    /// count, because its absolute path may mean a directory outside the volume.
+    pub(super) fn stores(&self, id: RepositoryObjectId) -> bool {
+        self.own.contains(id)
+    }
+
+    pub(super) fn find(&self, id: RepositoryObjectId) -> Option<GitObject> {
+        self.directories().find_map(|dir| dir.find(id))
+    }
+
+    fn find_data(&self, id: RepositoryObjectId, kind: ObjectKind) -> Option<Arc<Vec<u8>>> {
+        Some(self.find(id).filter(|object| object.kind == kind)?.data)
+    }
+
+    pub(super) fn commit(&self, id: RepositoryObjectId) -> Option<RepositoryCommit> {
+        let data = self.find_data(id, ObjectKind::Commit)?;
+        let mut lines = data.lines();
+        let tree = RepositoryObjectId::from_hex(lines.next()?.strip_prefix(b"tree ")?)?;
+        let parents = lines.map_while(|line| line.strip_prefix(b"parent "));
+        let parents: Option<_> = parents.map(RepositoryObjectId::from_hex).collect();
+        Some(RepositoryCommit {
+            tree,
+            parents: parents?,
+        })
+    }
+
+    pub(super) fn tree(&self, id: RepositoryObjectId) -> Option<Vec<RepositoryTreeEntry>> {
+        let data = self.find_data(id, ObjectKind::Tree)?;
+        let mut rest = data.as_slice();
+        let mut entries = Vec::new();
+        while !rest.is_empty() {
+            let (mode, after_mode) = split_mode(rest)?;
+            let (name, after_name) = after_mode.split_once_str("\0")?;
+            rest = after_name;
+            entries.push(RepositoryTreeEntry {
+                mode,
+                name: name.to_vec(),
+                id: RepositoryObjectId::new(rest.split_off(..id.format.id_len())?)?,
+            });
+        }
+        Some(entries)
+    }
+
+    /// Lists `starts` and their known ancestors, the nearest first. The walk does not go below a
+    /// commit for which `is_floor` holds.
+    fn walk_history(
+        &self,
+        starts: Vec<RepositoryObjectId>,
+        is_floor: impl Fn(RepositoryObjectId) -> bool,
+    ) -> impl Iterator<Item = RepositoryObjectId> {
+        let mut visited: HashSet<_> = starts.iter().copied().collect();
+        let mut pending = VecDeque::from(starts);
+        std::iter::from_fn(move || {
+            let id = pending.pop_front()?;
+            if !is_floor(id) && visited.len() < ANCESTORS_MAX {
+                let commit = self.commit(id).into_iter();
+                let parents = commit.flat_map(|commit| commit.parents);
+                pending.extend(parents.filter(|parent| visited.insert(*parent)));
+            }
+            Some(id)
+        })
     }
 
     /// Returns whether `ancestor` is known to be `descendant` or in its history. The search does not
@@ -135,93 +230,22 @@ impl<'a> RepositoryObjects<'a> {
         descendant: &[u8],
         floor: Option<&[u8]>,
     ) -> bool {
-        let (Some(wanted), Some(start)) = (parse_id(ancestor), parse_id(descendant)) else {
+        let ids = [ancestor, descendant].map(RepositoryObjectId::from_hex);
+        let [Some(wanted), Some(start)] = ids else {
             return ancestor == descendant;
         };
-        let floor = floor.and_then(parse_id);
-        let mut visited = HashSet::from([start]);
-        let mut pending = std::collections::VecDeque::from([start]);
-        while let Some(id) = pending.pop_front() {
-            if id == wanted {
-                return true;
-            }
-            if Some(id) != floor && visited.len() < ANCESTORS_MAX {
-                let parents = self
-                    .commit(id)
-                    .into_iter()
-                    .flat_map(|commit| commit.parents);
-                pending.extend(parents.filter(|parent| visited.insert(*parent)));
-            }
-        }
-        false
+        let floor = floor.and_then(RepositoryObjectId::from_hex);
+        let mut history = self.walk_history(vec![start], |id| Some(id) == floor);
+        history.any(|id| id == wanted)
     }
-}
 
-/// Brings back the files that one side removed from `objects`, if the other side has worked and
-/// the merged repository does not have their objects in another pack. That side may use any of them.
-pub(super) fn keep_needed(repo: &RepositorySides<'_>, patch: &mut TreePatch) -> RecordResult<()> {
-    let merged = RepositoryObjects::new(&repo.merged)?;
-    for side in BOTH_SIDES {
-        let mut removed = BTreeSet::new();
-        for path in repo.changed_below(b"objects") {
-            if repo.merged.file(path)?.is_none() && repo.sides[side].file(path)?.is_some() {
-                removed.insert(path);
-            }
-        }
-        if removed.is_empty() || !repo.has_worked_below(b"", side)? {
-            continue;
-        }
-
-        let mut needed_packs = BTreeSet::new();
-        for path in &removed {
-            if let Some(id) = loose_id(path) {
-                if !parse_id(&id).is_some_and(|id| merged.contains(id)) {
-                    repo.take(path, side, patch)?;
-                }
-            } else if let Some(stem) = pack_stem(path)
-                && (path.ends_with(b".pack") || path.ends_with(b".idx"))
-                && !is_pack_replaced(repo, side, stem, &merged)?
-            {
-                needed_packs.insert(stem);
-            }
-        }
-        for path in removed {
-            // A repository may have one bitmap only, and the new pack has it.
-            let is_needed = pack_stem(path).is_some_and(|stem| needed_packs.contains(stem));
-            if is_needed && !path.ends_with(b".bitmap") {
-                repo.take(path, side, patch)?;
-            }
-        }
+    /// Returns whether a commit between `starts` and a boundary may be missing.
+    pub(super) fn lacks_history(
+        &self,
+        starts: Vec<RepositoryObjectId>,
+        is_boundary: impl Fn(RepositoryObjectId) -> bool,
+    ) -> bool {
+        let mut history = self.walk_history(starts, is_boundary);
+        history.any(|id| !self.directories().any(|dir| dir.contains(id)))
     }
-    Ok(())
-}
-
-/// Returns whether a path of the git directory is a loose object or belongs to a pack.
-pub(super) fn is_object_path(path: &[u8]) -> bool {
-    loose_id(path).is_some() || pack_stem(path).is_some()
-}
-
-/// Returns the id in hex of the loose object at a path of the git directory.
-fn loose_id(path: &[u8]) -> Option<Vec<u8>> {
-    let (dir, name) = split_last_name(path.strip_prefix(b"objects/")?);
-    let id = [dir, name].concat();
-    (dir.len() == 2 && id.iter().all(u8::is_ascii_hexdigit)).then_some(id)
-}
-
-/// Returns the path of a pack's file without its extension.
-fn pack_stem(path: &[u8]) -> Option<&[u8]> {
-    let dot = path.iter().rposition(|byte| *byte == b'.')?;
-    let is_in_packs = path.starts_with(&join_paths(b"objects/pack", b"pack-"));
-    is_in_packs.then_some(&path[..dot])
-}
-
-fn is_pack_replaced(
-    repo: &RepositorySides<'_>,
-    side: RepositorySide,
-    stem: &[u8],
-    merged: &RepositoryObjects<'_>,
-) -> RecordResult<bool> {
-    let index = if_here(repo.sides[side].read(&[stem, b".idx"].concat()))?;
-    let offsets = index.and_then(|index| parse_pack_index(&index));
-    Ok(offsets.is_some_and(|offsets| offsets.iter().all(|row| merged.contains(row.0))))
 }

@@ -5,25 +5,23 @@
 
 use super::directory::{RepositoryResult, split_last_name, strip_directory};
 use super::layout::is_lock_name;
-use super::objects::is_object_path;
 use super::patch::TreePatch;
-use super::sides::{BOTH_SIDES, PathVersions, RepositorySides, for_both};
+use super::pruned::{MULTI_PACK_INDEX, PACKS, is_object_path};
+use super::sides::{BOTH_SIDES, RepositorySides};
 
 /// The git directories of submodules, which are planned separately.
 const SUBMODULES: &[u8] = b"modules";
 /// A chain of these files is only valid as a whole.
 const COMMIT_GRAPHS: &[u8] = b"objects/info/commit-graphs";
-const PACKS: &[u8] = b"objects/pack";
-const MULTI_PACK_INDEX: &[u8] = b"multi-pack-index";
+pub(super) const SHARED_INDEX_PREFIX: &[u8] = b"sharedindex.";
 
 /// Returns whether git only keeps a note or a cache at this path, so that any version will do.
 pub(super) fn is_scratch_file(path: &[u8]) -> bool {
-    const NAMES: [&[u8]; 6] = [
+    const NAMES: [&[u8]; 5] = [
         b"AUTO_MERGE",
         b"FETCH_HEAD",
         b"ORIG_HEAD",
         b"gc.log",
-        b"commit-graph",
         b"packs",
     ];
     let (dir, name) = split_last_name(path);
@@ -33,7 +31,7 @@ pub(super) fn is_scratch_file(path: &[u8]) -> bool {
     NAMES.contains(&name)
         || is_lock_name(name)
         || name.ends_with(b"_EDITMSG")
-        || name.starts_with(b"sharedindex.")
+        || name.starts_with(SHARED_INDEX_PREFIX)
         || dir == b"info" && name == b"refs"
 }
 
@@ -53,35 +51,11 @@ pub(super) fn merge(repo: &RepositorySides<'_>, patch: &mut TreePatch) -> Reposi
         match versions.merge() {
             Some(side) => repo.take(path, side, patch)?,
             None if is_any_version_good => repo.take(path, versions.later_side(), patch)?,
-            None if path == b"config" => merge_appended(repo, path, &versions, patch)?,
             None => {}
         }
     }
     keep_one_commit_graph(repo, patch)?;
     remove_outdated_pack_list(repo, patch)
-}
-
-/// Joins two additions to the end of a file, as two new branches make them to the configuration.
-fn merge_appended(
-    repo: &RepositorySides<'_>,
-    path: &[u8],
-    versions: &PathVersions,
-    patch: &mut TreePatch,
-) -> RepositoryResult<()> {
-    let base = repo.base.read(path)?;
-    let texts = for_both(|side| repo.sides[side].read(path))?;
-    let later = versions.later_side();
-    let earlier_text = &texts[later.other()];
-    if let Some(addition) = texts[later].strip_prefix(base.as_slice())
-        && let Some(entry) = &versions.sides[later]
-        && addition.starts_with(b"[")
-        && earlier_text.starts_with(&base)
-        && earlier_text.ends_with(b"\n")
-    {
-        let joined = [earlier_text.as_slice(), addition].concat();
-        patch.set_bytes(repo.full_path(path), joined, entry.mtime);
-    }
-    Ok(())
 }
 
 fn keep_one_commit_graph(

@@ -30,25 +30,31 @@ enum WantedEntry {
     Generated {
         bytes: Vec<u8>,
         mtime: i64,
-        is_executable: bool,
+        /// The file gets those of these permissions that its directory has.
+        mode: u32,
     },
 }
 
 /// The wanted entries, by their paths from the root of the volume. A later wish replaces an earlier one.
 #[derive(Default)]
-pub(super) struct TreePatch(BTreeMap<Vec<u8>, WantedEntry>);
+pub(super) struct TreePatch {
+    wanted: BTreeMap<Vec<u8>, WantedEntry>,
+    /// The contents that stay as conflict copies where a wish replaces them.
+    copies: BTreeSet<TypedBlob>,
+}
 
 impl TreePatch {
     pub(super) fn set_entry(&mut self, path: Vec<u8>, entry: Option<VisibleEntry>) {
         let entry = entry.map(Box::new);
-        self.0
+        self.wanted
             .insert(path, entry.map_or(WantedEntry::Nothing, WantedEntry::Entry));
     }
 
     /// Like [`Self::set_entry`], and also gives an unchanged file the entry's mode.
     pub(super) fn check_out(&mut self, path: Vec<u8>, entry: Option<VisibleEntry>) {
         let wanted = entry.map(|entry| WantedEntry::CheckedOut(Box::new(entry)));
-        self.0.insert(path, wanted.unwrap_or(WantedEntry::Nothing));
+        self.wanted
+            .insert(path, wanted.unwrap_or(WantedEntry::Nothing));
     }
 
     pub(super) fn set_bytes(&mut self, path: Vec<u8>, bytes: Vec<u8>, mtime: i64) {
@@ -63,21 +69,34 @@ impl TreePatch {
         mtime: i64,
         is_executable: bool,
     ) {
+        let mode = if is_executable { 0o777 } else { 0o666 };
+        let wanted = WantedEntry::Generated { bytes, mtime, mode };
+        self.wanted.insert(path, wanted);
+    }
+
+    /// Like [`Self::set_bytes`], with the time and the mode of an earlier version of the file.
+    pub(super) fn set_version(&mut self, path: Vec<u8>, bytes: Vec<u8>, earlier: &VisibleEntry) {
         let wanted = WantedEntry::Generated {
             bytes,
-            mtime,
-            is_executable,
+            mtime: earlier.mtime,
+            mode: earlier.mode,
         };
-        self.0.insert(path, wanted);
+        self.wanted.insert(path, wanted);
+    }
+
+    /// Keeps a side's file as a conflict copy beside the wanted one.
+    pub(super) fn keep_as_copy(&mut self, entry: &VisibleEntry) {
+        self.copies.insert(entry.content());
     }
 
     pub(super) fn extend(&mut self, other: Self) {
-        self.0.extend(other.0);
+        self.wanted.extend(other.wanted);
+        self.copies.extend(other.copies);
     }
 
     /// Drops the wishes for files with some contents. Their paths stay as they were joined.
     pub(super) fn leave_out(&mut self, is_unwanted: &dyn Fn(TypedBlob) -> bool) {
-        self.0.retain(|_, wanted| {
+        self.wanted.retain(|_, wanted| {
             if let WantedEntry::Generated { bytes, .. } = wanted {
                 return !is_unwanted((FileKind::File, id_of(ObjectKind::Blob, bytes)));
             }
@@ -92,12 +111,13 @@ impl TreePatch {
         mint_id: &dyn Fn() -> FileId,
     ) -> RecordResult<Vec<RecordChange>> {
         let mut top = PatchNode::default();
-        for (path, wanted) in self.0 {
+        for (path, wanted) in self.wanted {
             top.insert(&path, wanted);
         }
         let mut writer = PatchWriter {
             at: roots.merged.at,
             sides: roots.sides.each_ref().map(|side| side.at),
+            copies: self.copies,
             mint_id,
             changes: Vec::new(),
         };
@@ -181,6 +201,7 @@ struct WantedFile {
 struct PatchWriter<'a> {
     at: IntentContext<'a>,
     sides: [IntentContext<'a>; 2],
+    copies: BTreeSet<TypedBlob>,
     mint_id: &'a dyn Fn() -> FileId,
     changes: Vec<RecordChange>,
 }
@@ -296,15 +317,11 @@ impl PatchWriter<'_> {
                 attributes: intent::attributes_of(entry),
                 is_mode_binding: matches!(wanted, WantedEntry::CheckedOut(_)),
             }),
-            WantedEntry::Generated {
-                bytes,
-                mtime,
-                is_executable,
-            } => {
+            WantedEntry::Generated { bytes, mtime, mode } => {
                 let blob = self.at.src.objs.put(ObjectKind::Blob, bytes.clone())?;
                 Some(WantedFile {
                     content: (FileKind::File, blob),
-                    mode: parent.mode & if *is_executable { 0o777 } else { 0o666 },
+                    mode: parent.mode & mode,
                     mtime: *mtime,
                     attributes: parent.owners.clone(),
                     is_mode_binding: false,
@@ -346,15 +363,16 @@ impl PatchWriter<'_> {
         Ok(!old_copies.is_empty())
     }
 
-    /// Separates the entries that a side showed as conflict copies from the others. The sides may
-    /// differ in which version has the name, and a plan looks only at that version.
+    /// Separates the entries that a side showed as conflict copies, or that the plan keeps as such,
+    /// from the others. The sides may differ in which version has the name, and a plan looks only at
+    /// that version.
     fn split_old_copies(
         &self,
         target: EntryTarget<'_>,
         entries: Vec<VisibleEntry>,
         wanted: Option<&WantedFile>,
     ) -> RecordResult<(Vec<VisibleEntry>, Vec<VisibleEntry>)> {
-        let mut copies = BTreeSet::new();
+        let mut copies = self.copies.clone();
         for side in self.sides {
             let shown = visible::entries_for_name(side.src, side.state, target.dirs, target.name)?;
             let shown_copies = shown.iter().filter(|entry| entry.role != EntryRole::Main);

@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::checkout::is_operation_path;
-use super::directory::{RepositoryError, RepositoryResult, join_paths};
+use super::checkout::{KeptCheckout, is_operation_path};
+use super::directory::{RepositoryResult, join_paths};
 use super::layout::is_lock_name;
 use super::patch::TreePatch;
-use super::refs::{self, GitRefs, PACKED_REFS, SYMBOLIC_PREFIX};
-use super::reftable::{REFTABLE_DIR, ReftableStack, TABLE_LIST};
+use super::ref_storage::{RefStorageWriter, WantedTexts};
+use super::refs::{GitRefs, PACKED_REFS, SYMBOLIC_PREFIX};
+use super::reftable::TABLE_LIST;
 use super::saved_refs;
 use super::sides::{BOTH_SIDES, RepositorySide, RepositorySides, for_both};
 use crate::record::RecordResult;
@@ -39,7 +40,9 @@ pub(super) struct RefMerge<'a, 'b> {
     touched: BTreeSet<Vec<u8>>,
     differing: BTreeMap<Vec<u8>, DifferingRef>,
     /// Values that replace what the sides have.
-    overrides: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    overrides: WantedTexts,
+    /// The merged logs, where the sides differ.
+    logs: WantedTexts,
 }
 
 impl<'a, 'b> RefMerge<'a, 'b> {
@@ -47,8 +50,8 @@ impl<'a, 'b> RefMerge<'a, 'b> {
         let sides = for_both(|side| GitRefs::read(&repo.sides[side]))?;
         let mut touched = BTreeSet::from_iter(repo.changed_below(b"refs").map(<[u8]>::to_vec));
         for side in BOTH_SIDES {
-            let others = &sides[side.other()].table;
-            let rows = sides[side].table.iter();
+            let others = sides[side.other()].table();
+            let rows = sides[side].table().iter();
             let differing = rows.filter(|(name, value)| others.get(*name) != Some(value));
             touched.extend(differing.map(|(name, _)| name.clone()));
         }
@@ -62,7 +65,8 @@ impl<'a, 'b> RefMerge<'a, 'b> {
             sides,
             touched,
             differing: BTreeMap::new(),
-            overrides: BTreeMap::new(),
+            overrides: WantedTexts::new(),
+            logs: WantedTexts::new(),
         };
         for name in merge.touched.clone() {
             let values = for_both(|side| merge.sides[side].value(&name))?;
@@ -92,7 +96,7 @@ impl<'a, 'b> RefMerge<'a, 'b> {
                 decided.chosen = side;
             } else {
                 let ranks = for_both(|side| {
-                    RecordResult::Ok((self.changed_at(name, side)?, &decided.values[side]))
+                    RepositoryResult::Ok((self.changed_at(name, side)?, &decided.values[side]))
                 })?;
                 decided.chosen = RepositorySide::greater(&ranks);
                 decided.is_conflict = is_own_work(name, &decided.values);
@@ -111,8 +115,11 @@ impl<'a, 'b> RefMerge<'a, 'b> {
     }
 
     /// Returns when a side last wrote a ref, as far as the times of its files tell.
-    pub(super) fn changed_at(&self, name: &[u8], side: RepositorySide) -> RecordResult<i64> {
-        for path in [name, &join_paths(b"logs", name), PACKED_REFS, TABLE_LIST] {
+    fn changed_at(&self, name: &[u8], side: RepositorySide) -> RepositoryResult<i64> {
+        if self.sides[side].is_reftable {
+            return self.sides[side].table_time(b"", name);
+        }
+        for path in [name, &join_paths(b"logs", name), PACKED_REFS] {
             if let Some(entry) = self.repo.sides[side].file(path)? {
                 return Ok(entry.mtime);
             }
@@ -155,6 +162,10 @@ impl<'a, 'b> RefMerge<'a, 'b> {
 
     pub(super) fn set(&mut self, name: &[u8], value: Option<Vec<u8>>) {
         self.overrides.insert(name.to_vec(), value);
+    }
+
+    pub(super) fn set_log(&mut self, path: &[u8], text: Option<Vec<u8>>) {
+        self.logs.insert(path.to_vec(), text);
     }
 
     /// Keeps a side's `value` under `name`, or under a similar name if that one is taken.
@@ -220,7 +231,7 @@ impl<'a, 'b> RefMerge<'a, 'b> {
 
     /// Saves the values that lose their ref: to the other side's value, or to a ref such as
     /// `fix/typo` that stands in the way of `fix`.
-    fn save_displaced(&mut self) -> RepositoryResult<()> {
+    pub(super) fn save_displaced(&mut self) -> RepositoryResult<()> {
         for name in Vec::from_iter(self.differing.keys().cloned()) {
             let differing = &self.differing[&name];
             let chosen = differing.chosen;
@@ -237,96 +248,40 @@ impl<'a, 'b> RefMerge<'a, 'b> {
         Ok(())
     }
 
-    /// Plans the files that give each ref its merged value.
+    /// Plans the files that give each ref its merged value and its log. `is_reftable` is what the
+    /// merged configuration says.
     pub(super) fn write(
-        &mut self,
-        main_winner: RepositorySide,
+        self,
+        checkouts: &[KeptCheckout],
+        is_reftable: bool,
         patch: &mut TreePatch,
     ) -> RepositoryResult<()> {
-        self.save_displaced()?;
-        let mut values = BTreeMap::new();
+        let mut values = WantedTexts::new();
         for name in self.touched.iter().chain(self.overrides.keys()) {
             values.insert(name.clone(), self.value(name)?);
         }
-        if self.sides[main_winner].is_reftable {
-            self.write_table(main_winner, values, patch)
-        } else {
-            self.write_files(&values, patch)
-        }
-    }
-
-    /// Takes the stack of the side whose `HEAD` stays, and adds a table with the other side's refs.
-    fn write_table(
-        &self,
-        side: RepositorySide,
-        mut values: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-        patch: &mut TreePatch,
-    ) -> RepositoryResult<()> {
-        let repo = self.repo;
-        repo.take_below(REFTABLE_DIR, side, patch)?;
-        values.retain(|name, value| self.sides[side].table.get(name) != value.as_ref());
-        if values.is_empty() {
-            return Ok(());
-        }
-
-        let stack = ReftableStack::read(&repo.sides[side])?;
-        let files = stack.and_then(|stack| stack.files_for(&values));
-        let mtime = self.changed_at(TABLE_LIST, side)?;
-        for (path, bytes) in files.ok_or(RepositoryError::NotHere)? {
-            patch.set_bytes(repo.full_path(&path), bytes, mtime);
-        }
-        Ok(())
-    }
-
-    fn write_files(
-        &self,
-        values: &BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-        patch: &mut TreePatch,
-    ) -> RepositoryResult<()> {
-        let repo = self.repo;
-        let packed_versions = repo.versions(PACKED_REFS)?;
-        let packed_side = packed_versions
-            .merge()
-            .unwrap_or_else(|| packed_versions.later_side());
-        let packed = &self.sides[packed_side].table;
-        let is_removed = |name: &[u8]| values.get(name).is_some_and(Option::is_none);
-        let mtime = self.latest_change()?;
-        if packed.keys().any(|name| is_removed(name)) {
-            let text = refs::remove_packed(&repo.sides[packed_side].read(PACKED_REFS)?, is_removed);
-            patch.set_bytes(repo.full_path(PACKED_REFS), text, mtime);
-        } else {
-            repo.take(PACKED_REFS, packed_side, patch)?;
-        }
-
-        for (name, value) in values {
-            let path = repo.full_path(name);
-            let loose = for_both(|side| self.sides[side].loose_value(name))?;
-            let Some(value) = value else {
-                // A name without a value on both sides is a directory.
-                if loose != [None, None] {
-                    patch.set_entry(path, None);
-                }
-                continue;
-            };
-            let mut sides = BOTH_SIDES.into_iter();
-            let holder = sides.find(|side| loose[*side].as_ref() == Some(value));
-            let is_packed = packed.get(name) == Some(value);
-            match holder {
-                _ if is_packed && loose[packed_side].as_ref() != Some(value) => {
-                    patch.set_entry(path, None);
-                }
-                Some(side) => repo.take(name, side, patch)?,
-                None => patch.set_bytes(path, [value, &b"\n"[..]].concat(), mtime),
-            }
-        }
-        Ok(())
+        let writer = RefStorageWriter {
+            repo: self.repo,
+            base: &self.base,
+            sides: &self.sides,
+            mtime: self.latest_change()?,
+            values,
+            logs: self.logs,
+        };
+        writer.write(checkouts, is_reftable, patch)
     }
 
     /// Returns a time for the files that the plan makes.
-    pub(super) fn latest_change(&self) -> RecordResult<i64> {
+    fn latest_change(&self) -> RecordResult<i64> {
         let mut latest = 0;
         for side in BOTH_SIDES {
-            for path in [&b"HEAD"[..], b"index", b"logs/HEAD", PACKED_REFS] {
+            for path in [
+                &b"HEAD"[..],
+                b"index",
+                b"logs/HEAD",
+                PACKED_REFS,
+                TABLE_LIST,
+            ] {
                 let entry = self.repo.sides[side].file(path)?;
                 latest = latest.max(entry.map_or(0, |entry| entry.mtime));
             }

@@ -1,11 +1,11 @@
-//! Reads the refs and stashes of a repository that stores them in reftables, and writes one table.
+//! Reads the refs and logs of a checkout that stores them in reftables.
 //!
 //! The format is that of `Documentation/technical/reftable` in git. Threads: any.
 
 use std::collections::BTreeMap;
 
 use bstr::ByteSlice;
-use cellfs_storage::git::object_files::{crc32, inflate_exactly};
+use cellfs_storage::git::object_files::inflate_exactly;
 use data_encoding::HEXLOWER;
 
 use super::directory::{RepositoryError, RepositoryResult, StateDirectory, join_paths};
@@ -14,7 +14,8 @@ use super::refs::{GitRefValues, SYMBOLIC_PREFIX};
 
 pub(super) const REFTABLE_DIR: &[u8] = b"reftable";
 pub(super) const TABLE_LIST: &[u8] = b"reftable/tables.list";
-const STASH_LOG_KEY: &[u8] = b"refs/stash\0";
+/// Logs are compressed, so a short file could otherwise fill the memory.
+const LOG_BYTES_MAX: usize = 256 << 20;
 /// A key repeats a part of the previous key, so a short file could otherwise fill the memory.
 const KEY_BYTES_MAX: usize = 4096;
 
@@ -22,13 +23,16 @@ const KEY_BYTES_MAX: usize = 4096;
 #[derive(Default)]
 pub(super) struct ReftableStack {
     pub(super) refs: GitRefValues,
-    /// The commits of the stash, by the keys of their log records.
-    pub(super) stashes: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub(super) logs: ReftableLogs,
     /// The text of `tables.list`.
-    list: Vec<u8>,
-    last_update: u64,
-    is_sha256: bool,
+    pub(super) list: Vec<u8>,
+    pub(super) last_update: u64,
+    /// The inflated length of the blocks of logs.
+    log_bytes: usize,
 }
+
+/// For each ref, the entries of its log by their updates. An entry is the line of a log file.
+pub(super) type ReftableLogs = BTreeMap<Vec<u8>, BTreeMap<u64, Vec<u8>>>;
 
 /// Reads the records of one block.
 struct ReftableRecords<'a> {
@@ -101,24 +105,40 @@ impl<'a> ReftableRecords<'a> {
         Some(())
     }
 
-    fn read_stashes(mut self, stashes: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Option<()> {
+    fn read_logs(mut self, logs: &mut ReftableLogs) -> Option<()> {
         while !self.bytes.is_empty() {
-            if self.next_key()? == 0 {
-                stashes.remove(&self.key);
-                continue;
-            }
-            let _old = self.id()?;
-            let new = self.id()?;
-            let _name = self.text()?;
-            let _address = self.text()?;
-            let _seconds = self.number()?;
-            let _zone = self.bytes.split_off(..2)?;
-            let _message = self.text()?;
-            if self.key.starts_with(STASH_LOG_KEY) && new.iter().any(|digit| *digit != b'0') {
-                stashes.insert(self.key.clone(), new);
-            }
+            let line = match self.next_key()? {
+                0 => None,
+                _ => Some(self.log_line()?),
+            };
+            let (name, inverted_update) = self.key.split_last_chunk::<8>()?;
+            let update = !u64::from_be_bytes(*inverted_update);
+            let entries = logs.entry(name.strip_suffix(b"\0")?.to_vec()).or_default();
+            // An entry with two null ids only says that the log exists.
+            let ids = ..self.id_len * 4 + 1;
+            match line.filter(|line| line[ids].find_not_byteset("0 ").is_some()) {
+                Some(line) => entries.insert(update, line),
+                None => entries.remove(&update),
+            };
         }
         Some(())
+    }
+
+    fn log_line(&mut self) -> Option<Vec<u8>> {
+        let ids = [self.id()?, self.id()?].join(&b' ');
+        let name = self.text()?;
+        let address = self.text()?;
+        let seconds = self.number()?;
+        let zone = i16::from_be_bytes(self.bytes.split_off(..2)?.try_into().ok()?);
+        let time = format!("{seconds} {zone:+05}");
+        let mut line = [&ids[..], b" ", name, b" <", address, b"> ", time.as_bytes()].concat();
+
+        let message = self.text()?.trim_ascii_end();
+        if !message.is_empty() {
+            line.push(b'\t');
+            line.extend(message);
+        }
+        Some(line.replace("\n", " "))
     }
 }
 
@@ -146,8 +166,8 @@ impl ReftableStack {
         let header_len = if header[0] == 1 { 24 } else { 28 };
         let padded_len = usize::try_from(big_endian(&header[1..4])).ok()?;
         self.last_update = big_endian(&header[12..]);
-        self.is_sha256 = header_len == 28 && table.get(24..28)? == b"s256";
-        let id_len = if self.is_sha256 { 32 } else { 20 };
+        let is_sha256 = header_len == 28 && table.get(24..28)? == b"s256";
+        let id_len = if is_sha256 { 32 } else { 20 };
 
         let footer_start = table.len().checked_sub(header_len + 44)?;
         let blocks = &table[..footer_start];
@@ -161,8 +181,12 @@ impl ReftableStack {
             let len = usize::try_from(big_endian(len)).ok()?;
             let content_len = (start + len).checked_sub(offset + 4)?;
             if block_type == b'g' {
+                self.log_bytes += content_len;
+                if self.log_bytes > LOG_BYTES_MAX {
+                    return None;
+                }
                 let content = inflate_exactly(&mut rest, content_len)?;
-                ReftableRecords::new(&content, id_len)?.read_stashes(&mut self.stashes)?;
+                ReftableRecords::new(&content, id_len)?.read_logs(&mut self.logs)?;
                 start = blocks.len() - rest.len();
             } else {
                 if block_type == b'r' {
@@ -176,91 +200,4 @@ impl ReftableStack {
         }
         Some(())
     }
-
-    /// Returns the files that apply `updates` to the stack, by their paths in the git directory. An
-    /// update without a value deletes its ref. Returns `None` if the updates exceed one block.
-    pub(super) fn files_for(
-        &self,
-        updates: &BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    ) -> Option<[(Vec<u8>, Vec<u8>); 2]> {
-        let update = self.last_update.checked_add(1)?;
-        let table = self.encode_table(update, updates)?;
-        let suffix = &blake3::hash(&table).to_hex()[..8];
-        let name = format!("0x{update:012x}-0x{update:012x}-{suffix}.ref");
-        let list = [self.list.as_slice(), name.as_bytes(), b"\n"].concat();
-        Some([
-            (join_paths(REFTABLE_DIR, name.as_bytes()), table),
-            (TABLE_LIST.to_vec(), list),
-        ])
-    }
-
-    fn encode_table(
-        &self,
-        update: u64,
-        updates: &BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    ) -> Option<Vec<u8>> {
-        let mut records = Vec::new();
-        for (name, value) in updates {
-            encode_ref(name, value.as_deref(), &mut records)?;
-        }
-
-        let header_len = if self.is_sha256 { 28 } else { 24 };
-        // The block has a head of four bytes, and ends with one restart point and their count.
-        let block_len = u32::try_from(header_len + 4 + records.len() + 5).ok()?;
-        let [0, block_len @ ..] = block_len.to_be_bytes() else {
-            return None;
-        };
-        let mut header = b"REFT".to_vec();
-        header.push(if self.is_sha256 { 2 } else { 1 });
-        header.extend(block_len);
-        header.extend(update.to_be_bytes());
-        header.extend(update.to_be_bytes());
-        if self.is_sha256 {
-            header.extend(b"s256");
-        }
-
-        // The table has no index, objects or logs, so their five positions are zero.
-        let footer = [header.as_slice(), &[0; 40]].concat();
-        let first_record = u8::try_from(header_len + 4).ok()?;
-        let restarts = [0, 0, first_record, 0, 1];
-        let checksum = crc32(&footer).to_be_bytes();
-        let parts: [&[u8]; 7] = [
-            &header, b"r", &block_len, &records, &restarts, &footer, &checksum,
-        ];
-        Some(parts.concat())
-    }
-}
-
-fn encode_ref(name: &[u8], value: Option<&[u8]>, out: &mut Vec<u8>) -> Option<()> {
-    let mut encoded_value = Vec::new();
-    let value_type = match value.map(|value| (value, value.strip_prefix(SYMBOLIC_PREFIX))) {
-        None => 0,
-        Some((id, None)) => {
-            encoded_value = HEXLOWER.decode(id).ok()?;
-            1
-        }
-        Some((_, Some(target))) => {
-            write_offset_number(target.len(), &mut encoded_value);
-            encoded_value.extend_from_slice(target);
-            3
-        }
-    };
-
-    // The record shares no prefix with the previous one, and belongs to the table's only update.
-    write_offset_number(0, out);
-    write_offset_number(name.len() << 3 | value_type, out);
-    out.extend_from_slice(name);
-    write_offset_number(0, out);
-    out.extend(encoded_value);
-    Some(())
-}
-
-fn write_offset_number(mut number: usize, out: &mut Vec<u8>) {
-    let low_bits = |number: usize| number.to_le_bytes()[0] & 0x7f;
-    let mut reversed = vec![low_bits(number)];
-    while number >= 0x80 {
-        number = (number >> 7) - 1;
-        reversed.push(0x80 | low_bits(number));
-    }
-    out.extend(reversed.iter().rev());
 }

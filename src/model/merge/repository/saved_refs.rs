@@ -17,6 +17,8 @@ use crate::record::RecordResult;
 const SAVED_BRANCHES: &[u8] = b"refs/heads/cellfs";
 const SAVED_OTHERS: &[u8] = b"refs/cellfs";
 pub(super) const STASH_PREFIX: &str = "stash-";
+/// Marks a working tree outside the volume whose checkout has got a new name.
+pub(super) const WORKING_TREE_PREFIX: &str = "worktree-";
 
 /// Returns the name under which a node's value of the ref `name` is kept.
 pub(super) fn name_for_ref(node: &str, name: &[u8]) -> Vec<u8> {
@@ -144,6 +146,7 @@ fn settling_commands(name: &[u8], node: &str, what: &str, is_current: bool) -> V
         None if what.starts_with(STASH_PREFIX) => {
             vec![vec!["stash", "store", "-m", new_name, full_name], delete]
         }
+        None if what.starts_with(WORKING_TREE_PREFIX) => vec![vec!["worktree", "repair"], delete],
         None => match new_name.strip_prefix("tags/") {
             Some(tag) => vec![vec!["tag", tag, full_name], delete],
             None => vec![vec!["branch", new_name, full_name], delete],

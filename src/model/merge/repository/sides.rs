@@ -9,6 +9,7 @@ use std::ops::{Index, IndexMut};
 use super::RepositoryPlanner;
 use super::changed_paths::{ChangedPaths, ContestedRepository};
 use super::directory::{StateDirectory, if_here, join_paths, split_last_name, strip_directory};
+use super::format::{CONFIG, RepositoryFormat};
 use super::index::GitIndex;
 use super::layout::{LINKED_CHECKOUTS, RepositoryLayout};
 use super::objects::RepositoryObjects;
@@ -174,9 +175,11 @@ pub(super) struct RepositorySides<'a> {
     pub(super) base: StateDirectory<'a>,
     pub(super) sides: [StateDirectory<'a>; 2],
     pub(super) merged: StateDirectory<'a>,
+    pub(super) formats: [RepositoryFormat; 2],
     pub(super) objects: [RepositoryObjects<'a>; 2],
     /// The paths at which the sides may differ.
     pub(super) changed: BTreeSet<Vec<u8>>,
+    has_active_borrower: [bool; 2],
     base_place: RepositoryPlace<'a>,
     side_places: [RepositoryPlace<'a>; 2],
     merged_place: RepositoryPlace<'a>,
@@ -206,12 +209,16 @@ impl<'a> RepositorySides<'a> {
         let merged_place = find(&roots.merged)?;
 
         let sides = for_both(|side| open(&side_places[side]))?;
+        let configs = for_both(|side| if_here(sides[side].read(CONFIG)))?;
+        let formats = configs.map(|config| RepositoryFormat::parse(&config.unwrap_or_default()));
         let side_paths = BOTH_SIDES.map(|side| side_places[side].path.clone());
         Ok(Self {
             path: repository.path.clone(),
             base: open(&base_place)?,
             merged: open(&merged_place)?,
-            objects: for_both(|side| RepositoryObjects::new(&sides[side]))?,
+            objects: for_both(|side| RepositoryObjects::new(&sides[side], formats[side].objects))?,
+            formats,
+            has_active_borrower: repository.has_active_borrower,
             sides,
             changed: all_changes.below(&side_paths, &repository.path),
             base_place,
@@ -265,16 +272,22 @@ impl<'a> RepositorySides<'a> {
         Ok(())
     }
 
-    /// Chooses a side by content alone, so that nodes that keep choosing come to one result.
-    pub(super) fn greater_side(&self) -> RecordResult<RepositorySide> {
+    /// Chooses a side by content alone, so that nodes that keep choosing come to one result. Returns
+    /// `None` if the sides have the same content.
+    pub(super) fn greater_side(&self) -> RecordResult<Option<RepositorySide>> {
         for path in &self.changed {
             let contents = for_both(|side| self.sides[side].entry(path))?
                 .map(|entry| content_of(entry.as_ref()));
             if contents[0] != contents[1] {
-                return Ok(RepositorySide::greater(&contents));
+                return Ok(Some(RepositorySide::greater(&contents)));
             }
         }
-        Ok(RepositorySide::First)
+        Ok(None)
+    }
+
+    /// Returns whether a side may have begun to use an object that the other side no longer needs.
+    pub(super) fn may_use_any_object(&self, side: RepositorySide) -> RecordResult<bool> {
+        Ok(self.has_active_borrower[side] || self.has_worked_below(b"", side)?)
     }
 
     /// Returns whether a side did more below `dir` than to look, as `git status` does.
@@ -283,14 +296,15 @@ impl<'a> RepositorySides<'a> {
             if is_scratch_file(path) || !self.versions(path)?.is_changed_by(side) {
                 continue;
             }
-            if split_last_name(path).1 != b"index" {
+            let (checkout, name) = split_last_name(path);
+            if name != b"index" {
                 return Ok(true);
             }
-            let parse = |dir: &StateDirectory<'_>| {
-                let bytes = if_here(dir.read(path))?;
-                RecordResult::Ok(bytes.and_then(|bytes| GitIndex::parse(&bytes)))
+            let read = |dir: &StateDirectory<'_>| {
+                let index = GitIndex::read(&dir.subdirectory(checkout)?);
+                RecordResult::Ok(if_here(index)?.flatten())
             };
-            match (parse(&self.base)?, parse(&self.sides[side])?) {
+            match (read(&self.base)?, read(&self.sides[side])?) {
                 (Some(old), Some(new)) if old.differences(&new).next().is_none() => {}
                 _ => return Ok(true),
             }
@@ -313,12 +327,21 @@ impl<'a> RepositorySides<'a> {
         Ok(sides.filter(|side| heads[*side].is_some()).collect())
     }
 
+    /// Returns the path of a checkout's working tree on one side, if the volume has it.
+    pub(super) fn working_tree_path(
+        &self,
+        checkout: &[u8],
+        side: RepositorySide,
+    ) -> RecordResult<Option<Vec<u8>>> {
+        self.side_places[side].working_tree_path(checkout)
+    }
+
     /// Returns the working tree of a checkout, if the volume has it.
     pub(super) fn working_tree(
         &self,
         checkout: &[u8],
     ) -> RecordResult<Option<WorkingTreeSides<'a>>> {
-        let side_paths = for_both(|side| self.side_places[side].working_tree_path(checkout))?;
+        let side_paths = for_both(|side| self.working_tree_path(checkout, side))?;
         let base_path = self.base_place.working_tree_path(checkout)?;
         let merged_path = self.merged_place.working_tree_path(checkout)?;
         let Some(path) = merged_path.or_else(|| side_paths.iter().flatten().next().cloned()) else {

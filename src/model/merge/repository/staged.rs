@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use cellfs_base::id::Oid;
 use cellfs_storage::git::object_files::encode_loose;
-use cellfs_storage::git::objects::{GitObject, ObjectKind, id_of};
+use cellfs_storage::git::objects::{GitObject, ObjectKind};
 
 use super::directory::{components, join_paths};
 use super::index::{GitIndex, StagedObject};
-use super::objects::{RepositoryObjects, loose_path};
-use crate::record::git_commit::GitCommit;
-use crate::record::git_tree::{self, TREE, TreeEntry};
+use super::object_ids::{GitObjectFormat, RepositoryObjectId};
+use super::objects::{RepositoryObjects, RepositoryTreeEntry};
+use crate::record::git_commit::{EMAIL, NAME, identity};
+use crate::record::git_tree::TREE;
 
-/// A comparison reads at most this many trees. A tree can name one subtree many times.
-const COMPARED_TREES_MAX: usize = 100_000;
+/// A comparison or an expansion reads at most this many trees. A tree can name one subtree many times.
+const READ_TREES_MAX: usize = 100_000;
+/// A sparse index that stands for more files stays sparse.
+const EXPANDED_FILES_MAX: usize = 1_000_000;
 
 /// For each path with a staged change, what the index had there before the change.
 pub(super) type StagedChanges = BTreeMap<Vec<u8>, Vec<StagedObject>>;
@@ -21,16 +23,77 @@ pub(super) type StagedChanges = BTreeMap<Vec<u8>, Vec<StagedObject>>;
 /// The files of loose objects, by their paths below `objects`.
 pub(super) type LooseObjectFiles = BTreeMap<Vec<u8>, Vec<u8>>;
 
+/// Replaces the directories of a sparse index with their files, so that indexes with different
+/// patterns can be compared. git makes the index sparse again. Changes nothing if a tree is unknown.
+pub(super) fn expand_sparse(index: &mut GitIndex, objects: &[RepositoryObjects<'_>; 2]) {
+    let dirs = Vec::from_iter(index.sparse_directories());
+    let Some(files) = list_files(dirs.clone(), objects) else {
+        return;
+    };
+    for (path, _) in dirs {
+        index.paths.remove(&path);
+    }
+    for (path, object) in files {
+        index.reset(&path, &[object.left_out()]);
+    }
+}
+
+/// Lists the files below some trees, whose paths end with a slash.
+fn list_files(
+    mut pending: Vec<(Vec<u8>, RepositoryObjectId)>,
+    objects: &[RepositoryObjects<'_>; 2],
+) -> Option<Vec<(Vec<u8>, StagedObject)>> {
+    let mut files = Vec::new();
+    for _ in 0..READ_TREES_MAX {
+        let Some((dir, id)) = pending.pop() else {
+            return Some(files);
+        };
+        for entry in objects.iter().find_map(|objects| objects.tree(id))? {
+            let path = [dir.as_slice(), &entry.name].concat();
+            if files.len() + pending.len() > EXPANDED_FILES_MAX || !GitIndex::can_hold(&path) {
+                return None;
+            }
+            if entry.is_tree() {
+                pending.push(([&path, &b"/"[..]].concat(), entry.id));
+            } else {
+                files.push((path, StagedObject::from_tree(entry.mode, entry.id)));
+            }
+        }
+    }
+    None
+}
+
+fn encode_tree(entries: &[RepositoryTreeEntry]) -> Vec<u8> {
+    let mut sorted = Vec::from_iter(entries);
+    // git sorts a directory as if its name ended with a slash.
+    sorted.sort_by_cached_key(|entry| {
+        let end: &[u8] = if entry.is_tree() { b"/" } else { b"" };
+        [&entry.name, end].concat()
+    });
+    let mut out = Vec::new();
+    for entry in sorted {
+        out.extend(format!("{:o} ", entry.mode).into_bytes());
+        out.extend(&entry.name);
+        out.push(0);
+        out.extend(entry.id.as_slice());
+    }
+    out
+}
+
 /// The trees that `git write-tree` would make of an index.
 pub(super) struct IndexTrees {
-    root: Oid,
-    trees: BTreeMap<Oid, Vec<TreeEntry>>,
+    pub(super) root: RepositoryObjectId,
+    trees: BTreeMap<RepositoryObjectId, Vec<RepositoryTreeEntry>>,
 }
 
 impl IndexTrees {
-    /// Returns `None` if the index does not use SHA-1. An unmerged path gets its own side's version.
-    pub(super) fn new(index: &GitIndex) -> Option<Self> {
-        let mut dirs: BTreeMap<Vec<&[u8]>, Vec<TreeEntry>> = BTreeMap::new();
+    /// Returns `None` if the index has ids of another format. An unmerged path gets its own side's version.
+    pub(super) fn new(index: &GitIndex, format: GitObjectFormat) -> Option<Self> {
+        let new_entry = |mode, name: &[u8], id: RepositoryObjectId| {
+            let name = name.to_vec();
+            (id.format == format).then_some(RepositoryTreeEntry { mode, name, id })
+        };
+        let mut dirs: BTreeMap<Vec<&[u8]>, Vec<RepositoryTreeEntry>> = BTreeMap::new();
         for (path, entries) in &index.paths {
             let mut objects = entries.iter().map(|entry| &entry.object);
             let object = objects.find(|object| matches!(object.stage(), 0 | 2));
@@ -38,8 +101,7 @@ impl IndexTrees {
                 continue;
             };
             let mut names = Vec::from_iter(components(path));
-            let id = Oid::try_from(object.id.as_slice()).ok()?;
-            let entry = TreeEntry::new(object.mode, names.pop()?, id);
+            let entry = new_entry(object.mode, names.pop()?, object.id)?;
             dirs.entry(names).or_default().push(entry);
         }
 
@@ -47,34 +109,31 @@ impl IndexTrees {
         let mut trees = BTreeMap::new();
         loop {
             let (mut names, entries) = dirs.pop_last().unwrap_or_default();
-            let id = id_of(ObjectKind::Tree, &git_tree::encode(entries.clone()));
+            let id = format.id_of(ObjectKind::Tree, &encode_tree(&entries))?;
             trees.insert(id, entries);
             let Some(name) = names.pop() else {
                 return Some(Self { root: id, trees });
             };
-            let entry = TreeEntry::new(TREE, name, id);
+            let entry = new_entry(TREE, name, id)?;
             dirs.entry(names).or_default().push(entry);
         }
     }
 
     fn entries_of(
         &self,
-        tree: Option<Oid>,
+        tree: Option<RepositoryObjectId>,
         objects: &RepositoryObjects<'_>,
-    ) -> Option<Vec<TreeEntry>> {
+    ) -> Option<Vec<RepositoryTreeEntry>> {
         let Some(id) = tree else {
             return Some(Vec::new());
         };
-        match self.trees.get(&id) {
-            Some(entries) => Some(entries.clone()),
-            None => git_tree::parse(&objects.find(id)?.data),
-        }
+        self.trees.get(&id).cloned().or_else(|| objects.tree(id))
     }
 
     /// Returns what the index stages on top of the commit `head`, or `None` if a tree is unknown.
     pub(super) fn changes_since(
         &self,
-        head: Option<Oid>,
+        head: Option<RepositoryObjectId>,
         objects: &RepositoryObjects<'_>,
     ) -> Option<StagedChanges> {
         let head_tree = match head {
@@ -83,11 +142,11 @@ impl IndexTrees {
         };
         let mut changes = StagedChanges::new();
         let mut pending = vec![(Vec::new(), [head_tree, Some(self.root)])];
-        for _ in 0..COMPARED_TREES_MAX {
+        for _ in 0..READ_TREES_MAX {
             let Some((dir, [old, new])) = pending.pop() else {
                 return Some(changes);
             };
-            let mut by_name: BTreeMap<Vec<u8>, [Option<TreeEntry>; 2]> = BTreeMap::new();
+            let mut by_name: BTreeMap<Vec<u8>, [Option<RepositoryTreeEntry>; 2]> = BTreeMap::new();
             for (position, tree) in [old, new].into_iter().enumerate() {
                 for entry in self.entries_of(tree, objects)? {
                     let pair = by_name.entry(entry.name.clone()).or_default();
@@ -99,7 +158,7 @@ impl IndexTrees {
                 let path = join_paths(&dir, &name);
                 let trees = pair
                     .clone()
-                    .map(|entry| Some(entry.filter(TreeEntry::is_tree)?.id));
+                    .map(|entry| Some(entry.filter(RepositoryTreeEntry::is_tree)?.id));
                 let [old, new] = pair.map(|entry| entry.filter(|entry| !entry.is_tree()));
                 if old != new {
                     let before = old.map(|entry| StagedObject::from_tree(entry.mode, entry.id));
@@ -117,23 +176,34 @@ impl IndexTrees {
     /// lacks.
     pub(super) fn commit(
         &self,
-        parent: Option<Oid>,
+        parent: Option<RepositoryObjectId>,
         seconds: i64,
-        message: &str,
         existing: &RepositoryObjects<'_>,
-    ) -> Option<(Oid, LooseObjectFiles)> {
-        let parents = Vec::from_iter(parent);
-        let commit = GitCommit::by_cellfs(self.root, parents, seconds, message.as_bytes()).encode();
-        let commit_id = id_of(ObjectKind::Commit, &commit);
+    ) -> Option<(RepositoryObjectId, LooseObjectFiles)> {
+        let author = identity(NAME, EMAIL, seconds);
+        let headers = [
+            ("tree", Some(self.root.to_hex())),
+            ("parent", parent.map(RepositoryObjectId::to_hex)),
+            ("author", Some(author.clone())),
+            ("committer", Some(author)),
+        ];
+        let mut commit = Vec::new();
+        for (name, value) in headers {
+            if let Some(value) = value {
+                commit.extend([name.as_bytes(), b" ", &value, b"\n"].concat());
+            }
+        }
+        commit.extend(b"\nStaged changes\n");
+
+        let commit_id = self.root.format.id_of(ObjectKind::Commit, &commit)?;
         let mut objects = vec![(commit_id, GitObject::new(ObjectKind::Commit, commit))];
-        for (id, entries) in self.trees.iter().filter(|(id, _)| !existing.contains(**id)) {
-            let tree = git_tree::encode(entries.clone());
-            objects.push((*id, GitObject::new(ObjectKind::Tree, tree)));
+        for (id, entries) in self.trees.iter().filter(|(id, _)| !existing.stores(**id)) {
+            objects.push((*id, GitObject::new(ObjectKind::Tree, encode_tree(entries))));
         }
 
         let mut files = LooseObjectFiles::new();
         for (id, object) in objects {
-            files.insert(loose_path(id), encode_loose(&object).ok()?);
+            files.insert(id.loose_path(), encode_loose(&object).ok()?);
         }
         Some((commit_id, files))
     }

@@ -1,21 +1,20 @@
 //! Lets the tracked files of a working tree follow the `HEAD` that stays.
 //!
-//! Invariant: a plan replaces only content that a commit, an index or the other side has.
+//! Invariant: a plan replaces only content that git can give back, or that the other side has.
 //! Untracked files and uncommitted edits merge like any other file. Threads: any.
 
 use std::collections::BTreeSet;
 
-use cellfs_base::id::Oid;
-
 use super::directory::{StateDirectory, if_here, join_paths, split_last_name};
-use super::index::{GitIndex, GitIndexEntry, StagedObject};
-use super::objects::RepositoryObjects;
+use super::filters::{self, CHECKOUT_FILTERS, CheckedOutFile};
+use super::index::{GitIndex, GitIndexEntry};
 use super::patch::TreePatch;
-use super::sides::{PathVersions, RepositorySide, RepositorySides, WorkingTreeSides};
+use super::sides::{
+    PathVersions, RepositorySide, RepositorySides, WorkingTreeSides, content_of, for_both,
+};
 use super::staged::StagedChanges;
-use crate::merge::visible::VisibleEntry;
 use crate::record::RecordResult;
-use crate::record::git_tree::{EXECUTABLE, FILE, GITLINK};
+use crate::record::git_tree::{EXECUTABLE, GITLINK};
 use crate::record::model::FileKind;
 
 const NANOSECONDS: i64 = 1_000_000_000;
@@ -36,42 +35,36 @@ pub(super) struct CheckoutOutcome<'a> {
     pub(super) is_base_derived: bool,
 }
 
-/// Returns whether git would list no unstaged change at a path.
-fn matches_index(index: &GitIndex, tree: &StateDirectory<'_>, path: &[u8]) -> RecordResult<bool> {
-    let entries = index.paths.get(path).map(Vec::as_slice);
-    let (staged, file) = match (entries, tree.file(path)?) {
-        (None, file) => return Ok(file.is_none()),
-        (Some([staged]), None) => return Ok(staged.object.skips_working_tree()),
-        (Some([staged]), Some(file)) => (staged, file),
-        _ => return Ok(false),
-    };
-    let object = &staged.object;
-    let is_executable = file.kind != FileKind::Symlink && file.mode & 0o100 != 0;
-    let has_mode = is_executable == (object.mode == EXECUTABLE);
-    if object.stage() != 0 || object.is_intent_to_add() || !has_mode {
-        return Ok(false);
-    }
-    if object.id == file.blob.as_slice() {
-        return Ok(true);
-    }
-
-    // A large file, and a file that git filters, has another id here than in git.
-    let len = if_here(tree.len_of(&file))?;
-    Ok(len.is_some_and(|len| staged.has_stat(file.mtime, len)) && has_own_time(tree, &file)?)
-}
-
-/// Returns whether the writer of a file's content has also set its time. A merge can pair one node's
-/// content with the time at which git saw another node's.
-fn has_own_time(tree: &StateDirectory<'_>, file: &VisibleEntry) -> RecordResult<bool> {
-    let Some(version) = file.versions.first().filter(|_| !file.merged) else {
-        return Ok(false);
-    };
-    let record = tree.at.record(version.id)?;
-    let mtime = record.and_then(|record| record.fields.mtime);
-    Ok(mtime.is_some_and(|mtime| mtime.stamp.branch == version.content.branch))
-}
-
 impl CheckoutOutcome<'_> {
+    /// Returns whether a side is known to have at a path exactly what its index would give it.
+    fn matches_index(
+        &self,
+        repo: &RepositorySides<'_>,
+        tree: &WorkingTreeSides<'_>,
+        side: RepositorySide,
+        path: &[u8],
+    ) -> RecordResult<bool> {
+        let Some(index) = self.indexes[side] else {
+            return Ok(false);
+        };
+        let entries = index.paths.get(path).map(Vec::as_slice);
+        let (staged, file) = match (entries, tree.sides[side].file(path)?) {
+            (None, file) => return Ok(file.is_none()),
+            (Some([staged]), None) => return Ok(staged.object.skips_working_tree()),
+            (Some([staged]), Some(file)) => (staged, file),
+            _ => return Ok(false),
+        };
+
+        let object = &staged.object;
+        let is_executable = file.kind != FileKind::Symlink && file.mode & 0o100 != 0;
+        let has_mode =
+            is_executable == (object.mode == EXECUTABLE) || !repo.formats[side].has_file_modes;
+        if object.stage() != 0 || object.is_intent_to_add() || !has_mode {
+            return Ok(false);
+        }
+        Ok(filters::find_filter(&repo.sides[side], &file, staged)?.is_some())
+    }
+
     /// Returns a time for content that replaces a file, so that programs notice the change.
     fn time_after(&self, mtime: i64) -> i64 {
         let seconds = mtime.max(self.moved_at) / NANOSECONDS;
@@ -86,7 +79,12 @@ impl CheckoutOutcome<'_> {
     }
 
     /// Returns whether the loser's file only shows the commit that the loser was on.
-    fn is_replaceable(&self, tree: &WorkingTreeSides<'_>, path: &[u8]) -> RecordResult<bool> {
+    fn is_replaceable(
+        &self,
+        repo: &RepositorySides<'_>,
+        tree: &WorkingTreeSides<'_>,
+        path: &[u8],
+    ) -> RecordResult<bool> {
         let loser = self.winner.other();
         let Some(index) = self.indexes[loser] else {
             return Ok(false);
@@ -97,8 +95,7 @@ impl CheckoutOutcome<'_> {
         if self.are_commits_equal && !is_in_one {
             return Ok(false);
         }
-        if self.loser_staged.contains_key(path) || !matches_index(index, &tree.sides[loser], path)?
-        {
+        if self.loser_staged.contains_key(path) || !self.matches_index(repo, tree, loser, path)? {
             return Ok(false);
         }
         if self.has_loser_moved {
@@ -106,10 +103,7 @@ impl CheckoutOutcome<'_> {
         }
 
         // The loser may have undone an edit. That counts unless the winner has committed the edit.
-        match self.indexes[self.winner] {
-            Some(index) => matches_index(index, &tree.sides[self.winner], path),
-            None => Ok(false),
-        }
+        self.matches_index(repo, tree, self.winner, path)
     }
 }
 
@@ -126,7 +120,7 @@ pub(super) fn follow(
     let moved = BTreeSet::from_iter(tree.moves.iter().flatten().flatten());
     let mut replaceable = BTreeSet::new();
     for path in tree.changed.iter().filter(|path| outcome.is_tracked(path)) {
-        if outcome.is_replaceable(&tree, path)? {
+        if outcome.is_replaceable(repo, &tree, path)? {
             replaceable.insert(path.as_slice());
         } else if outcome.is_base_derived && !moved.contains(path) {
             // Each side has written the same repair as a version of its own. Only a change of the
@@ -160,8 +154,8 @@ fn undo_outdated_changes(
         return Ok(());
     };
     for (path, committed) in outcome.winner_outdated {
-        if !matches_index(won, &tree.sides[winner], path)?
-            || !matches_index(lost, &tree.sides[loser], path)?
+        if !outcome.matches_index(repo, tree, winner, path)?
+            || !outcome.matches_index(repo, tree, loser, path)?
         {
             continue;
         }
@@ -173,21 +167,18 @@ fn undo_outdated_changes(
         let Some(file) = tree.sides[winner].file(path)? else {
             continue;
         };
-        // A file with the id of its index entry has passed no filter.
-        let is_unfiltered = won
-            .objects_at(path)
-            .iter()
-            .any(|staged| staged.id == file.blob.as_slice());
-        match committed.first() {
-            None => remove_file(tree, path, patch),
-            Some(object) if is_unfiltered => {
-                if let Some(bytes) = read_regular(&repo.objects[winner], object) {
-                    let mtime = outcome.time_after(file.mtime);
-                    let full_path = join_paths(&tree.path, path);
-                    patch.set_file(full_path, bytes, mtime, object.mode == EXECUTABLE);
-                }
-            }
-            Some(_) => {}
+        let Some(object) = committed.first() else {
+            remove_file(tree, path, patch);
+            continue;
+        };
+        // The committed content passes the filter that the staged content has passed.
+        let git_dir = &repo.sides[winner];
+        if let Some(staged) = won.paths.get(path).and_then(|entries| entries.first())
+            && let Some(filter) = filters::find_filter(git_dir, &file, staged)?
+            && let Some(old) = CheckedOutFile::read(git_dir, &repo.objects[winner], object, filter)?
+        {
+            let mtime = outcome.time_after(file.mtime);
+            old.write(join_paths(&tree.path, path), mtime, patch);
         }
     }
     Ok(())
@@ -219,7 +210,7 @@ fn undo_committed_edits(
         let is_committed_by_loser_alone = !tree.changed.contains(path)
             && !outcome.loser_staged.contains_key(path)
             && won.objects_at(path) == base.objects_at(path)
-            && matches_index(lost, &tree.sides[loser], path)?;
+            && outcome.matches_index(repo, tree, loser, path)?;
         if !is_committed_by_loser_alone {
             continue;
         }
@@ -228,10 +219,11 @@ fn undo_committed_edits(
         let file = tree.merged.file(path)?;
         match won.paths.get(path).map(Vec::as_slice) {
             None if file.is_some() => remove_file(tree, path, patch),
+            Some([staged]) if staged.object.skips_working_tree() => {}
             Some([staged]) if file.is_some() || tree.merged.entry(path)?.is_none() => {
-                if let Some(bytes) = read_unfiltered(&repo.objects[winner], staged) {
+                if let Some(old) = read_staged(repo, winner, staged)? {
                     let mtime = outcome.time_after(file.map_or(0, |file| file.mtime));
-                    patch.set_file(full_path, bytes, mtime, staged.object.mode == EXECUTABLE);
+                    old.write(full_path, mtime, patch);
                 }
             }
             _ => {}
@@ -240,19 +232,20 @@ fn undo_committed_edits(
     Ok(())
 }
 
-/// Returns the content of a staged regular file, unless git changes the content when it checks it out.
-fn read_unfiltered(objects: &RepositoryObjects<'_>, staged: &GitIndexEntry) -> Option<Vec<u8>> {
-    read_regular(objects, &staged.object).filter(|bytes| staged.has_len(bytes.len() as u64))
-}
-
-/// Returns the content that git stores for a regular file.
-fn read_regular(objects: &RepositoryObjects<'_>, object: &StagedObject) -> Option<Vec<u8>> {
-    let is_regular = matches!(object.mode, FILE | EXECUTABLE);
-    if !is_regular || object.stage() != 0 || object.is_intent_to_add() {
-        return None;
+/// Returns the file of an entry in a side's index. The length in the entry selects the filter.
+fn read_staged(
+    repo: &RepositorySides<'_>,
+    side: RepositorySide,
+    staged: &GitIndexEntry,
+) -> RecordResult<Option<CheckedOutFile>> {
+    for filter in CHECKOUT_FILTERS {
+        let git_dir = &repo.sides[side];
+        let file = CheckedOutFile::read(git_dir, &repo.objects[side], &staged.object, filter)?;
+        if file.as_ref().is_some_and(|file| staged.has_len(file.len)) {
+            return Ok(file);
+        }
     }
-    let id = Oid::try_from(object.id.as_slice()).ok()?;
-    Some(objects.find(id)?.data.to_vec())
+    Ok(None)
 }
 
 /// Removes a file, and the directories that this empties.
@@ -309,10 +302,13 @@ fn check_out(
 
 /// Gives the tracked files the content that they have on one side. The caller knows that the other
 /// side has no edits of its own.
+///
+/// Without a `side`, a file that differs stays as it was joined. Only one side had the content to
+/// prove that it can be replaced, and the join has that side's change.
 pub(super) fn take_all(
     repo: &RepositorySides<'_>,
     checkout: &[u8],
-    side: RepositorySide,
+    side: Option<RepositorySide>,
     patch: &mut TreePatch,
 ) -> RecordResult<()> {
     let Some(tree) = repo.working_tree(checkout)? else {
@@ -323,8 +319,12 @@ pub(super) fn take_all(
         indexes.extend(read_index(dir, checkout)?);
     }
     for path in &tree.changed {
-        if indexes.iter().any(|index| index.paths.contains_key(path)) {
-            check_out(&tree, path, side, patch)?;
+        if !indexes.iter().any(|index| index.paths.contains_key(path)) {
+            continue;
+        }
+        let [first, second] = for_both(|side| tree.sides[side].entry(path))?;
+        if side.is_some() || content_of(first.as_ref()) == content_of(second.as_ref()) {
+            check_out(&tree, path, side.unwrap_or(RepositorySide::First), patch)?;
         }
     }
     Ok(())
@@ -354,6 +354,5 @@ pub(super) fn restore_tracked(
 }
 
 fn read_index(git_dir: &StateDirectory<'_>, checkout: &[u8]) -> RecordResult<Option<GitIndex>> {
-    let bytes = if_here(git_dir.read(&join_paths(checkout, b"index")))?;
-    Ok(bytes.and_then(|bytes| GitIndex::parse(&bytes)))
+    Ok(if_here(GitIndex::read(&git_dir.subdirectory(checkout)?))?.flatten())
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
-use testkit::git_work::{FIRST_COMMIT, GitLedger, RepositoryWork, run_script};
+use testkit::git_work::{GitLedger, RepositoryWork, run_script};
 
 use super::world::{MergeTestWorld, name};
 use crate::merge::intent::{self, EntryTarget, IntentContext};
@@ -201,6 +201,26 @@ impl GitWorld {
         self.nodes[node].work = work;
     }
 
+    /// Returns the heads of a node that has `ours` and admits a commit, and the repair that it plans.
+    fn plan(&self, ours: &[usize], commit: usize) -> (Vec<usize>, Vec<RecordChange>) {
+        let all = BTreeSet::from_iter(ours.iter().copied().chain([commit]));
+        let heads = Vec::from_iter(self.world.maximal(&all));
+        let planner = RepositoryPlanner {
+            src: self.world.src(),
+            dots: &self.world,
+            large: &NoLargeFiles,
+            mint_id: &|| self.mint_id(),
+            is_purged: &|_| false,
+        };
+        let states = JoinedStates {
+            sides: [self.world.state(ours), self.world.state(&[commit])],
+            merged: self.world.state(&heads),
+        };
+        let theirs = &self.world.heads[commit];
+        let changes = planner.plan_for_heads(&self.world.heads(ours), theirs, &states);
+        (heads, changes.unwrap())
+    }
+
     /// Lets a node admit a commit, as the volume's worker does. Returns whether the commit was new.
     fn deliver(&mut self, commit: usize, node: usize) -> bool {
         let ours = self.nodes[node].heads.clone();
@@ -210,26 +230,11 @@ impl GitWorld {
         {
             return false;
         }
-        let all = BTreeSet::from_iter(ours.iter().copied().chain([commit]));
-        let heads = Vec::from_iter(self.world.maximal(&all));
         self.ledger
             .notes
             .push(format!("n{node} with {ours:?} admits c{commit}"));
 
-        let planner = RepositoryPlanner {
-            src: self.world.src(),
-            dots: &self.world,
-            large: &NoLargeFiles,
-            mint_id: &|| self.mint_id(),
-            is_purged: &|_| false,
-        };
-        let states = JoinedStates {
-            sides: [self.world.state(&ours), self.world.state(&[commit])],
-            merged: self.world.state(&heads),
-        };
-        let theirs = &self.world.heads[commit];
-        let changes = planner.plan_for_heads(&self.world.heads(&ours), theirs, &states);
-        let changes = changes.unwrap();
+        let (heads, changes) = self.plan(&ours, commit);
         self.nodes[node].heads = heads;
         if !changes.is_empty() {
             self.commit(node, REPAIR_MESSAGE, &changes);
@@ -289,11 +294,10 @@ impl GitWorld {
     }
 }
 
-/// Runs one sequence, and returns its number of repairs.
-fn run_sequence(seed: u64) -> usize {
-    let top = tempfile::tempdir().unwrap();
+/// Returns nodes below `top` that share a new repository.
+fn start_world(top: &Path, seed: u64) -> GitWorld {
     let new_node = |node: usize| {
-        let dir = top.path().join(node.to_string());
+        let dir = top.join(node.to_string());
         fs::create_dir(&dir).unwrap();
         GitNode {
             dir,
@@ -311,11 +315,17 @@ fn run_sequence(seed: u64) -> usize {
         repairs: 0,
     };
     let first = git.nodes[0].dir.clone();
-    run_script(&first, "start", FIRST_COMMIT);
+    git.ledger.make_repository(&first);
     git.commit_directory(0, RepositoryWork::read(&first));
-    let everyone = Vec::from_iter(0..NODES);
-    git.exchange(&everyone);
+    git.exchange(&Vec::from_iter(0..NODES));
+    git
+}
 
+/// Runs one sequence, and returns its number of repairs.
+fn run_sequence(seed: u64) -> usize {
+    let top = tempfile::tempdir().unwrap();
+    let mut git = start_world(top.path(), seed);
+    let everyone = Vec::from_iter(0..NODES);
     for _ in 0..EVENTS {
         git.take_event();
     }
@@ -330,4 +340,24 @@ fn concurrent_git_commands_lose_nothing_and_their_repairs_end() {
     let count = testkit::sized("CELLFS_TEST_REPAIRS", 1, 4);
     let repairs: usize = (first..).take(count).map(run_sequence).sum();
     assert!(repairs >= count, "only {repairs} repairs");
+}
+
+#[test]
+fn repository_with_an_unknown_extension_gets_no_repair() {
+    for (name, is_known) in [("noop-v1", true), ("future", false)] {
+        let top = tempfile::tempdir().unwrap();
+        let mut git = start_world(top.path(), 0);
+        let extend = format!(
+            "commit a; git config core.repositoryFormatVersion 1; git config extensions.{name} 1"
+        );
+        for (node, script) in [extend.as_str(), "commit b"].into_iter().enumerate() {
+            run_script(&git.nodes[node].dir, "edit", script);
+            git.commit_directory(node, RepositoryWork::default());
+        }
+
+        for (node, other) in [(0, 1), (1, 0)] {
+            let (_, changes) = git.plan(&git.nodes[node].heads, git.nodes[other].heads[0]);
+            assert_eq!(!changes.is_empty(), is_known, "{name}");
+        }
+    }
 }
