@@ -4,6 +4,9 @@ mod cases;
 mod formats;
 mod random;
 
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Command, Stdio};
+
 use harness::copies::LONG;
 use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use testkit::git_work::run_script;
@@ -113,4 +116,45 @@ fn replicated_lock_blocks_nothing_and_goes_with_its_repository() {
     run_script(laptop.dir(), "laptop", "rm -r p");
     wait_converged(&[desk, laptop], "cell", SOON);
     assert!(!desk.at("p").exists());
+}
+
+#[needs::fuse]
+#[test]
+fn running_git_keeps_a_reftable_of_another_node() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let [desk, laptop] = [&nodes[0], &nodes[1]];
+    run_script(desk.dir(), "start", "mkdir plain ordered");
+    desk.cli(&["order", desk.at("ordered").to_str().expect("text")]);
+
+    for dir in ["plain", "ordered"] {
+        let setup = "GIT_DEFAULT_REF_FORMAT=reftable git init -qb main --template=; commit a";
+        run_script(&desk.at(dir), "start", setup);
+        wait_converged(&[desk, laptop], "cell", SOON);
+        let mut git = Command::new("git")
+            .args(["update-ref", "--stdin"])
+            .current_dir(laptop.at(dir))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("git starts");
+        let mut input = git.stdin.take().expect("a pipe");
+        let mut answers = BufReader::new(git.stdout.take().expect("a pipe")).lines();
+        let mut create = |name: &str| {
+            writeln!(input, "start\ncreate refs/heads/{name} HEAD\ncommit").expect("written");
+            assert_eq!(answers.nth(1).expect("a line").expect("read"), "commit: ok");
+            wait_converged(&[desk, laptop], "cell", SOON);
+        };
+
+        create("first");
+        // Without a compaction, the list of tables only grows.
+        let append = "GIT_TEST_REFTABLE_AUTOCOMPACTION=false git branch second";
+        run_script(&desk.at(dir), "desk", append);
+        wait_converged(&[desk, laptop], "cell", SOON);
+        create("third");
+        drop(input);
+        assert!(git.wait().expect("git ends").success());
+        let check = "same \"$(git branch --format='%(refname:short)')\" 'first main second third'";
+        run_script(&desk.at(dir), "check", check);
+    }
 }

@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use cellfs_base::clock;
 use cellfs_base::id::Oid;
+use cellfs_model::merge::repository::layout::needs_new_inode;
 use cellfs_model::merge::similarity::is_text;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::model::FileKind;
@@ -51,6 +52,7 @@ impl Volume {
         stale: &mut Vec<CacheInvalidation>,
     ) -> GrowthOutcome {
         match table.growth.states.get(&ino) {
+            _ if needs_new_inode(new.name.as_bytes()) => GrowthOutcome::Unchanged,
             _ if !table.may_extend(ino, new) => GrowthOutcome::Unchanged,
             Some(CheckState::Fetching) => GrowthOutcome::Undecided,
             Some(CheckState::Failed) => GrowthOutcome::Unchanged,

@@ -5,6 +5,7 @@
 //! Threads: the volume's, under the table's lock.
 
 use cellfs_base::id::FileId;
+use cellfs_model::merge::repository::layout::needs_new_inode;
 use cellfs_model::merge::visible::VisibleEntry;
 use cellfs_model::record::model::FileKind;
 
@@ -43,7 +44,9 @@ pub(crate) fn refresh_content(
     for &(_, ino, kind, blob) in &changed {
         let inode = table.inode(ino)?;
         let is_file = inode.kind == FileKind::File && kind.posix_kind() == FileKind::File;
-        if is_file && inode.shown.blob != blob && inode.passthrough.is_none() {
+        let name = inode.place.as_ref().map(|(_, name)| name.as_bytes());
+        let keeps_inode = is_file && !name.is_some_and(needs_new_inode);
+        if keeps_inode && inode.shown.blob != blob && inode.passthrough.is_none() {
             let shown = VisibleEntry {
                 kind,
                 blob,
