@@ -143,7 +143,10 @@ fn the_shared_memory_of_a_reader_brings_no_earlier_version_back() {
     commit(&nodes[1]);
     sqlite(&nodes[1].at("app.db"), &format!("{exclusive}; {COUNT}"));
     commit(&nodes[1]);
-    assert_eq!(writer.ask(&format!("insert into t values(2); {COUNT}")), "2");
+    assert_eq!(
+        writer.ask(&format!("insert into t values(2); {COUNT}")),
+        "2"
+    );
     writer.close();
     commit(&nodes[0]);
 
