@@ -117,7 +117,7 @@ impl RefStorageWriter<'_, '_> {
                 side = RepositorySide::merge(&self.base.value(&source)?, &values).unwrap_or(winner);
             }
             let wanted = self.values.entry(join_paths(&checkout.path, &name));
-            wanted.or_insert(values[side].take());
+            wanted.or_insert_with(|| values[side].take());
         }
 
         if !is_on_both_sides {
