@@ -75,6 +75,7 @@ mod sizes;
 mod slow_links;
 mod special;
 mod ssh;
+mod stores;
 mod strace_order;
 mod sweep;
 mod sweep_large;

@@ -1,7 +1,7 @@
 //! The retention policy on real nodes: what gets deleted, what stays, and what users are told.
 
 mod clocks;
-mod history;
+pub(crate) mod history;
 pub(crate) mod purge;
 mod question;
 

@@ -9,6 +9,8 @@ export PATH=$test_tools/bin:$PATH
 TEST_PACKAGES=(acl attr binutils diffutils faketime git-lfs iproute2 lftp libacl1-dev make miniupnpd-nftables
     nftables openssh-client openssh-sftp-server openssl procps python3 python3-venv rclone restic rsync socat sqlite3
     sshfs strace stress-ng systemd tar tinyproxy-bin unzip vim xfsprogs zstd)
+# The programs whose stores the tests use.
+TEST_PACKAGES+=(borgbackup lmdb-utils mercurial python3-plyvel rocksdb-tools subversion)
 # Ubuntu's package of Chromium would install the service snapd.
 has chromium || grep -qsi '^ID.*ubuntu' /etc/os-release || TEST_PACKAGES+=(chromium)
 LINT_PACKAGES=(python3 python3-venv)
@@ -22,7 +24,7 @@ done
 
 # shellcheck disable=SC2034 # setup.sh reads these lists.
 {
-    TEST_TOOLS=(promtool nginx sshd gitea ipfs pjdfstest fsx cargo-nextest cellfs-playwright openapi-python-client)
+    TEST_TOOLS=(promtool nginx sshd gitea ipfs pjdfstest fsx cargo-nextest cellfs-playwright openapi-python-client duckdb)
     LINT_TOOLS=(cellfs-biome ruff mypy cargo-deny actionlint)
 }
 
@@ -52,7 +54,7 @@ find_tool_source() {
     cargo-nextest | cargo-deny) if has micromamba; then echo conda-forge; else echo crates.io; fi ;;
     pjdfstest | fsx | cargo-fuzz) echo crates.io ;;
     cellfs-playwright | cellfs-biome) if has_apt || has npm; then echo npm; fi ;;
-    openapi-python-client | ruff | mypy) if has_apt || has python3; then echo PyPI; fi ;;
+    openapi-python-client | duckdb | ruff | mypy) if has_apt || has python3; then echo PyPI; fi ;;
     esac
 }
 
@@ -168,6 +170,7 @@ install_tool() {
         ;;
     # The generator formats its code with ruff.
     openapi-python-client) install_from_pypi "$1" openapi-python-client==0.29.1 requests==2.34.2 ruff==0.17.8 ;;
+    duckdb) install_from_pypi duckdb duckdb-cli==2.0.1 ;;
     ruff) install_from_pypi ruff ruff==0.17.8 ;;
     mypy) install_from_pypi mypy mypy==2.5.0 ;;
     esac

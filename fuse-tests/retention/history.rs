@@ -37,7 +37,7 @@ pub(super) fn read_past(node: &RunningNode, path: &str, when: &str) -> (u16, Str
     fetch_route(node, &route, &["-H", &url_token_header(node, &[])])
 }
 
-pub(super) fn stores(node: &RunningNode, text: &str) -> bool {
+pub(crate) fn stores(node: &RunningNode, text: &str) -> bool {
     let all = try_git(
         &node.repo("cell"),
         &["cat-file", "--batch-all-objects", "--batch"],

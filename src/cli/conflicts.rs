@@ -144,7 +144,12 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
             None => ("gone", &conflict.path, None),
         });
         for copy in &conflict.copies {
-            rows.push(("copy", &copy.path, Some(copy)));
+            let role = if conflict.store.is_some() {
+                "side"
+            } else {
+                "copy"
+            };
+            rows.push((role, &copy.path, Some(copy)));
         }
     }
     TextTable::new(&rows)
@@ -171,7 +176,9 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
             conflict.path.for_shell()
         ));
     }
-    if all.len() > commands.len() + mixed.len() {
+    let stores = Vec::from_iter(all.iter().filter(|conflict| conflict.store.is_some()));
+    stores.iter().copied().for_each(explain_store);
+    if all.len() > commands.len() + mixed.len() + stores.len() {
         print_note(
             "To keep one version: cellfs resolve PATH --take NODE. To combine them: cellfs resolve PATH --edit",
         );
@@ -179,10 +186,38 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
     Ok(())
 }
 
+/// Says what the conflict of a store means, and how to settle it.
+fn explain_store(conflict: &ConflictReport) {
+    let Some(store) = &conflict.store else {
+        return;
+    };
+    let path = if conflict.path.is_root() {
+        ".".to_owned()
+    } else {
+        conflict.path.for_shell()
+    };
+    print_note(format!(
+        "Several nodes have changed the {} {path}, so do not use it yet. To keep the whole state of one: \
+         cellfs resolve {path} --take NODE",
+        store.noun()
+    ));
+    if store.changed {
+        print_note(format!(
+            "{path} has changed since its sides met. Those changes are in no side"
+        ));
+    }
+    for side in &store.incomplete {
+        print_note(format!(
+            "The state {} is incomplete, because a purge or a cut of the history has removed a part of it",
+            side.for_shell()
+        ));
+    }
+}
+
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("choice").args(["take", "edit"]).required(true))]
 pub(super) struct ResolveArgs {
-    /// The file: a path in a mounted folder, or relative to the root of --volume
+    /// The file or store: a path in a mounted folder, or relative to the root of --volume
     path: PathBuf,
     /// Version to keep: the name of the node that wrote it, a conflict copy's name or path, or main for
     /// the version at the path
@@ -214,7 +249,14 @@ pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
         None => edit(client, &args.show.state, of)?,
     };
     args.show
-        .print(&done, |change| print_change(change, "resolved"))
+        .print(&done, |change| print_change(change, "resolved"))?;
+    if let Some(store) = done.store.filter(|store| store.changed) {
+        print_note(format!(
+            "The store had changed since its sides met. {} shows it as it was before this command",
+            store.previous.for_shell()
+        ));
+    }
+    Ok(())
 }
 
 fn parse_take(text: &Path, node_names: &[&str]) -> CommandResult<RequestedResolution> {
@@ -224,6 +266,14 @@ fn parse_take(text: &Path, node_names: &[&str]) -> CommandResult<RequestedResolu
     let named = text.to_str().filter(|name| node_names.contains(name));
     if let Some(node) = named.or_else(|| text.to_str()?.strip_prefix("node:")) {
         return Ok(RequestedResolution::Node(node.to_owned()));
+    }
+    // The side of a store is a path below `.cellfs/at`.
+    let mut tails = text
+        .ancestors()
+        .filter(|above| above.ends_with(".cellfs/at"));
+    let top = tails.next().and_then(|at| at.parent()?.parent());
+    if let Some(side) = top.and_then(|top| text.strip_prefix(top).ok()) {
+        return to_volume_path(side).map(RequestedResolution::Copy);
     }
     // The file name alone identifies a conflict copy.
     let name = text.file_name().unwrap_or_default();

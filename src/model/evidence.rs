@@ -24,6 +24,8 @@ pub struct ContentEvidence<'a> {
     pub is_in_ref: bool,
     /// Whether a deleted or overwritten ref that is still kept reaches the content.
     pub is_in_former_ref: bool,
+    /// Whether a side of an unsettled store has the content.
+    pub is_in_store_side: bool,
     /// Whether a program or a command uses the content.
     pub is_in_use: bool,
     /// Whether the current version of a file that had the content has not arrived yet.

@@ -21,6 +21,7 @@ use cellfs_storage::git::objects::{MemoryStore, ObjectError, ObjectKind, ObjectS
 use cellfs_storage::git::repo::{BareRepo, StoredHistory};
 use lru::LruCache;
 
+use crate::merge::stores::note::UnsettledStore;
 use crate::record::cache::TrieCache;
 use crate::record::commit;
 use crate::record::commit::RecordCommit;
@@ -46,6 +47,7 @@ pub mod resolve;
 pub mod restore;
 pub mod snapshot;
 mod spec;
+pub mod stores;
 mod timeline;
 pub mod upload_marks;
 pub mod version;
@@ -130,7 +132,9 @@ struct HistoryCaches {
     index: outline_walk::SharedCommitIndex,
     records: TrieCache,
     /// The conflicts of the most recently queried state.
-    conflicts: Mutex<Option<(RecordState, Arc<Vec<conflicts::PathConflict>>)>>,
+    conflicts: Mutex<Option<conflicts::CachedConflicts>>,
+    /// The unsettled stores of the most recently queried heads.
+    stores: Mutex<Option<(Vec<Oid>, Arc<Vec<UnsettledStore>>)>>,
     /// The files with the mark of an upload, in the most recently queried state.
     upload_marks: Mutex<
         Option<(
@@ -172,6 +176,7 @@ impl VolumeHistory {
                 index,
                 records: TrieCache::new(NODES_BYTES_MAX),
                 conflicts: Mutex::default(),
+                stores: Mutex::default(),
                 upload_marks: Mutex::default(),
                 listings: Mutex::default(),
                 copy_names: Mutex::new(LruCache::new(n(PAGED_DIRECTORIES_MAX))),

@@ -41,6 +41,8 @@ pub enum KeepReason {
     Monthly,
     /// A deleted or overwritten branch or tag reaches the content, and is still kept itself.
     FormerRef,
+    /// A side of an unsettled store has the content.
+    UnsettledStore,
     /// A client has uploaded the content, and the commit may still come.
     Upload,
     /// A program or a command uses the content.

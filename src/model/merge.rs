@@ -28,6 +28,7 @@ pub mod repository;
 pub mod retarget;
 pub mod separate;
 pub mod similarity;
+pub mod stores;
 pub mod trash;
 pub mod unrecorded;
 pub mod vacated_paths;

@@ -6,6 +6,7 @@ mod deleted;
 mod diff;
 pub mod reports;
 pub(crate) mod restore;
+mod stores;
 #[cfg(test)]
 mod tests;
 mod unprotected;

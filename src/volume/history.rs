@@ -11,6 +11,7 @@ pub(crate) mod lease_scope;
 pub mod path_levels;
 pub mod paths;
 pub mod store;
+pub(crate) mod stores;
 pub(crate) mod threshold;
 pub mod view;
 pub(crate) mod warnings;

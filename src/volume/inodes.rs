@@ -26,6 +26,7 @@ pub mod preview_table;
 pub mod save_names;
 pub(crate) mod shared_table;
 pub mod size_holds;
+pub(crate) mod store_writers;
 pub(crate) mod submodule;
 pub(crate) mod uncommitted;
 pub(crate) mod vacated;

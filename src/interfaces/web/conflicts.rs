@@ -4,6 +4,8 @@
 //! sees a conflict only if it may read every version, and settles it by renaming and deleting the
 //! copies, as it could through the API.
 
+mod store;
+
 use std::path::Path;
 use std::str::FromStr;
 
@@ -93,7 +95,9 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
                 if visible > end {
                     break;
                 }
-                let tags = if is_of_refs(conflict) {
+                let tags = if conflict.store.is_some() {
+                    store::is_visible(&top, conflict).await.then(Vec::new)
+                } else if is_of_refs(conflict) {
                     request.is_owner().then(Vec::new)
                 } else {
                     read_tags(&top, conflict).await
@@ -165,6 +169,11 @@ async fn card(
             span.muted { (format_count(versions.len() as u64, "version", "versions")) }
         }
     };
+    if let Some(details) = &conflict.store {
+        return Ok(
+            html! { section.card.flush { (title) (store::render(place, conflict, details)) } },
+        );
+    }
     if let Some(repository) = &conflict.repository {
         return Ok(html! { section.card.flush { (title) div.remark {
             p { "Several nodes worked in this repository at the same time. To settle that, run this at the top of the folder:" }
@@ -223,6 +232,10 @@ pub(super) async fn resolve(place: &VolumePlace<'_>) -> PageResult<ActionOutcome
         .iter()
         .find(|conflict| conflict.path == place.path)
         .ok_or_else(changed)?;
+    if conflict.store.is_some() {
+        return store::resolve(place, conflict).await?.ok_or_else(changed);
+    }
+
     let tags = read_tags(place, conflict).await;
     let tags = tags
         .filter(|tag| fingerprint(tag).as_bytes() == request.fields.bytes("seen"))

@@ -16,9 +16,13 @@ use cellfs_base::sync::lock;
 use serde::Serialize;
 
 use super::repositories::{self, RepositoryCommands};
+use super::stores::StoreDetails;
 use super::{HistoryResult, HistoryTip, VolumeHistory};
 use crate::merge::databases::copies::{DatabaseCopies, original_database};
 use crate::merge::intent::{self, IntentContext};
+use crate::merge::stores::finder::StoreFinder;
+use crate::merge::stores::formats::MemberPart;
+use crate::merge::stores::note::UnsettledStore;
 use crate::merge::visible;
 use crate::merge::visible::{EntryRole, VisibleEntry};
 use crate::record::RecordStore;
@@ -38,6 +42,17 @@ pub struct PathConflict {
     /// For a git repository, whose copies are refs, the commands that settle them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repository: Option<RepositoryCommands>,
+    /// For a store, whose copies are its states below `.cellfs/at`, what else is known of it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub store: Option<StoreDetails>,
+}
+
+/// The conflicts of one state with its unsettled stores.
+#[derive(Debug)]
+pub(super) struct CachedConflicts {
+    state: RecordState,
+    stores: Arc<Vec<UnsettledStore>>,
+    conflicts: Arc<Vec<PathConflict>>,
 }
 
 /// A version involved in a conflict.
@@ -292,6 +307,7 @@ impl ContestedName {
             main,
             copies,
             repository: None,
+            store: None,
         })
     }
 }
@@ -302,12 +318,16 @@ impl VolumeHistory {
     /// # Errors
     /// Fails if the records cannot be read.
     pub fn conflicts(&self, now: &HistoryTip) -> HistoryResult<Arc<Vec<PathConflict>>> {
-        if let Some((state, all)) = &*lock(&self.caches.conflicts)
-            && *state == now.state
+        let stores = self.unsettled_stores(now)?;
+        if let Some(cached) = &*lock(&self.caches.conflicts)
+            && (cached.state, &cached.stores) == (now.state, &stores)
         {
-            return Ok(all.clone());
+            return Ok(cached.conflicts.clone());
         }
+
         let src = self.source(&*now.stage);
+        let places = Vec::from_iter(stores.iter().filter_map(|store| store.identity.place()));
+        let mut finder = StoreFinder::new(self.present(now));
         let mut claimed = Vec::new();
         let found = candidates(src, &now.state)?;
         for name in found.names {
@@ -319,7 +339,14 @@ impl VolumeHistory {
                 };
                 c.add_database_copies(DatabaseCopies::among(at, &name.0, &name.1, copies)?);
             }
-            if c.has_copies() {
+            // The entry of a store stands for all its files, and any version of a lock or a cache will do.
+            if !c.has_copies() || places.iter().any(|place| place.part_of(&c.path).is_some()) {
+                continue;
+            }
+            let part = finder
+                .store_of(&c.path)?
+                .and_then(|store| store.part_of(&c.path));
+            if part != Some(MemberPart::Uncounted) {
                 claimed.push(c);
             }
         }
@@ -329,9 +356,16 @@ impl VolumeHistory {
             IntentContext { src, state },
             found.git_dirs,
         )?);
+        for store in stores.iter() {
+            all.push(self.describe_store(now, store)?);
+        }
         all.sort_by(|a, b| a.path.cmp(&b.path));
         let all = Arc::new(all);
-        *lock(&self.caches.conflicts) = Some((now.state, all.clone()));
+        *lock(&self.caches.conflicts) = Some(CachedConflicts {
+            state: now.state,
+            stores,
+            conflicts: all.clone(),
+        });
         Ok(all)
     }
 

@@ -145,7 +145,7 @@ impl VolumeHistory {
         let snapshots = all_snapshots(&removals, &local);
         let mut earlier = snapshots
             .into_iter()
-            .filter(|snapshot| snapshot.from_ms <= at_ms);
+            .filter(|snapshot| snapshot.has_period() && snapshot.from_ms <= at_ms);
         if let Some(kept) = earlier.clone().find(|snapshot| at_ms < snapshot.until_ms) {
             return self.merged_snapshot(&kept.commits).map(Some);
         }

@@ -104,5 +104,6 @@ fn describe(repository: UnsettledRepository) -> Option<PathConflict> {
             directory,
             commands,
         }),
+        store: None,
     })
 }

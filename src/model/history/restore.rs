@@ -6,6 +6,8 @@
 //! directory are moved back. A missing name of a file that the restore has placed returns as a hard
 //! link. A file whose old content cannot be read stays as it is. A database returns with its logs.
 
+mod store;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use cellfs_base::id::{FileId, Oid};
@@ -91,18 +93,7 @@ impl VolumeHistory {
             src,
             state: &now.state,
         };
-        let mut planner = RestorePlanner {
-            sight,
-            snapshot,
-            source,
-            mint,
-            keep,
-            extra: Vec::new(),
-            missing: Vec::new(),
-            moved: BTreeSet::new(),
-            placed: HashMap::new(),
-            out: RestorePlan::default(),
-        };
+        let mut planner = RestorePlanner::new(sight, source, mint, keep);
         let mut names = path.names();
         let Some(last) = names.pop() else {
             let old = snapshot.root_entry()?;
@@ -171,7 +162,27 @@ struct RestorePlanner<'a, 'b> {
     out: RestorePlan,
 }
 
-impl RestorePlanner<'_, '_> {
+impl<'a, 'b> RestorePlanner<'a, 'b> {
+    fn new(
+        sight: IntentContext<'a>,
+        source: &'a RestoreSource<'a>,
+        mint: &'b mut dyn FnMut() -> FileId,
+        keep: &'b mut StageBlobFn<'b>,
+    ) -> Self {
+        Self {
+            sight,
+            snapshot: source.snapshot,
+            source,
+            mint,
+            keep,
+            extra: Vec::new(),
+            missing: Vec::new(),
+            moved: BTreeSet::new(),
+            placed: HashMap::new(),
+            out: RestorePlan::default(),
+        }
+    }
+
     /// Returns the snapshot's entry at `path`. Falls back to the old entry of the file now at
     /// `path`.
     fn find_old_entry(&self, path: &VolumePath) -> HistoryResult<Option<SnapshotEntry>> {

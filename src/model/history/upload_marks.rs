@@ -128,6 +128,7 @@ impl VolumeHistory {
                     main: Some(main),
                     copies: Vec::new(),
                     repository: None,
+                    store: None,
                 });
             }
         }

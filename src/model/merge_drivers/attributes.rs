@@ -28,7 +28,7 @@ pub struct GitAttributesFile {
 /// and later files take precedence.
 #[must_use]
 pub fn driver(files: &[GitAttributesFile], path: &[u8]) -> MergeDriver {
-    let named = lookup(files, path, "merge", |state| match state {
+    let named = lookup(files, path, false, "merge", |state| match state {
         StateRef::Unspecified => None,
         StateRef::Set => Some(MergeDriver::Text),
         StateRef::Unset => Some(MergeDriver::Binary),
@@ -41,15 +41,26 @@ pub fn driver(files: &[GitAttributesFile], path: &[u8]) -> MergeDriver {
 /// set or unset.
 #[must_use]
 pub fn value(files: &[GitAttributesFile], path: &[u8], name: &str) -> Option<String> {
-    lookup(files, path, name, |state| match state {
+    lookup(files, path, false, name, |state| match state {
         StateRef::Value(value) => Some(value.as_bstr().to_str_lossy().into_owned()),
         _ => None,
+    })
+}
+
+/// Returns whether an attribute is set or unset for `path`, or `None` if the attribute is unspecified or has a value.
+#[must_use]
+pub fn flag(files: &[GitAttributesFile], path: &[u8], is_dir: bool, name: &str) -> Option<bool> {
+    lookup(files, path, is_dir, name, |state| match state {
+        StateRef::Set => Some(true),
+        StateRef::Unset => Some(false),
+        StateRef::Value(_) | StateRef::Unspecified => None,
     })
 }
 
 fn lookup<T: Default>(
     files: &[GitAttributesFile],
     path: &[u8],
+    is_dir: bool,
     name: &str,
     convert: impl Fn(StateRef<'_>) -> T,
 ) -> T {
@@ -58,7 +69,7 @@ fn lookup<T: Default>(
     }
     // Treat a parser panic as absent attributes. The outcome is the same on every node.
     let named = catch_unwind(AssertUnwindSafe(|| {
-        match_patterns(files, path, name, convert)
+        match_patterns(files, path, is_dir, name, convert)
     }));
     named.ok().flatten().unwrap_or_default()
 }
@@ -66,6 +77,7 @@ fn lookup<T: Default>(
 fn match_patterns<T>(
     files: &[GitAttributesFile],
     path: &[u8],
+    is_dir: bool,
     name: &str,
     convert: impl Fn(StateRef<'_>) -> T,
 ) -> Option<T> {
@@ -92,7 +104,7 @@ fn match_patterns<T>(
 
     let mut out = Outcome::default();
     out.initialize_with_selection(&collection, [name]);
-    search.pattern_matching_relative_path(BStr::new(path), Case::Sensitive, Some(false), &mut out);
+    search.pattern_matching_relative_path(BStr::new(path), Case::Sensitive, Some(is_dir), &mut out);
     let found = out.iter_selected().next()?;
     Some(convert(found.assignment.state))
 }

@@ -55,6 +55,24 @@ pub struct KeptSnapshot {
     pub commits: Vec<Oid>,
 }
 
+impl KeptSnapshot {
+    /// Returns the snapshot that keeps one side of an unsettled store. It stands for no period.
+    #[must_use]
+    pub fn of_store_side(commit: Oid) -> Self {
+        Self {
+            from_ms: 0,
+            until_ms: 0,
+            commits: vec![commit],
+        }
+    }
+
+    /// Returns whether the policy keeps the snapshot, rather than an unsettled store.
+    #[must_use]
+    pub fn has_period(&self) -> bool {
+        self.until_ms > 0
+    }
+}
+
 /// The exported form of a content commit whose history is too short to compute that form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportSeed {
@@ -304,7 +322,8 @@ pub fn put_note(
     GitCommit::by_cellfs(tree, Vec::from_iter(parents), seconds, b"gap\n").put(objs)
 }
 
-fn read_notes<T: DeserializeOwned>(
+/// Reads the notes that `values` name, latest first.
+pub(crate) fn read_notes<T: DeserializeOwned>(
     objs: &dyn ObjectStore,
     values: BTreeSet<RefValue>,
 ) -> RecordResult<Vec<(RefValue, T)>> {
@@ -315,7 +334,7 @@ fn read_notes<T: DeserializeOwned>(
             continue;
         }
         let why = "another version of cellfs wrote it (see `cellfs version`)";
-        let bad = || RecordError::malformed(value.to, "a note of a cut or purge", why);
+        let bad = || RecordError::malformed(value.to, "a note of a cut, a purge or a store", why);
         let tree = git_commit::read(objs, &value.to)?.tree;
         let entry = git_tree::find(objs, &tree, DATA_ENTRY)?.ok_or_else(bad)?;
         let data = objs.get(&entry.id, ObjectKind::Blob)?;

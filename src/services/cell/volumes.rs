@@ -16,6 +16,7 @@ pub mod local_paths;
 pub mod names;
 mod publish;
 pub mod reports;
+mod store_warnings;
 
 use std::collections::BTreeMap;
 use std::fmt;

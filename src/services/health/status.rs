@@ -280,6 +280,7 @@ impl HealthService {
 
     pub(crate) fn volume_status(&self, v: &Volume, warnings: &mut Vec<String>) -> VolumeStatus {
         let (local, local_warnings) = crate::volumes::local_paths::summarize(v);
+        warnings.extend(self.volumes.store_warnings(v));
         warnings.extend(local_warnings);
         warnings.extend(crate::volumes::left_behind::list_warnings(v));
         let view = v.view();

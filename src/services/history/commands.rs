@@ -75,7 +75,7 @@ command!(ResolveCommand, "resolve" => ChangeReport, ENDS_WITH_CLIENT);
 pub enum RequestedResolution {
     /// The version shown at the path.
     Main,
-    /// The named conflict copy in the same directory.
+    /// The named conflict copy in the same directory, or the side of a store by its path below `.cellfs/at`.
     Copy(VolumePath),
     /// The version written by a node, given by name or id prefix.
     Node(String),

@@ -131,6 +131,11 @@ impl HistoryService {
         let v = self.volumes.require(what.of.volume.clone())?;
         let history = self.volumes.history(&v);
         let path = what.of.path.clone();
+        v.flush_for_command(&path)?;
+        if let Some(report) = self.resolve_store(&v, &path, &what.take)? {
+            return Ok(report);
+        }
+
         let names = self.members.names();
         // `--take` refers to members by current name.
         let take = match &what.take {
@@ -161,7 +166,6 @@ impl HistoryService {
             _ => None,
         };
         let at = path.clone();
-        v.flush_for_command(&path)?;
         let volume = v.clone();
         let made = v.apply_changes_at(&path, move |view, stage, _| {
             let now = history_tip(view);

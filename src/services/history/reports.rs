@@ -156,6 +156,18 @@ pub struct ChangeReport {
     /// The further such files that did not fit the report.
     #[serde(default)]
     pub more_skipped: u64,
+    /// Set if `resolve` has settled a store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<SettledStore>,
+}
+
+/// What settling a store has replaced.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettledStore {
+    /// Whether the store had changed since its sides met.
+    pub changed: bool,
+    /// The path below `.cellfs/at` that shows the store as it was.
+    pub previous: VolumePath,
 }
 
 /// What a restore would remove.

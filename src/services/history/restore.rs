@@ -21,6 +21,7 @@ use cellfs_storage::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::history_tip;
+use cellfs_volume::removal::expire::ContentHold;
 use cellfs_volume::removal::unfinished::require_at_rest;
 use cellfs_volume::{ChangeRequest, Volume};
 use tokio::runtime::Handle;
@@ -38,6 +39,9 @@ use crate::inventory::{InventoryItem, own_holding};
 const REPORTED_BYTES_MAX: usize = 128 << 10;
 /// The most paths in a preview.
 const PREVIEWED_PATHS_MAX: usize = 20;
+
+/// For each manifest head, why its content cannot be read, if it cannot.
+type LargeVerdicts = HashMap<Oid, Option<SkipReason>>;
 
 /// Identifies an entry of a past state.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -64,7 +68,7 @@ struct RestorableContent {
     /// The entries that must not come back to their paths.
     barred: HashMap<EntryKey, SkipReason>,
     /// The verdicts on large content. `None` during the first plan.
-    large: Option<HashMap<Oid, Option<SkipReason>>>,
+    large: Option<LargeVerdicts>,
 }
 
 impl RestorableContent {
@@ -218,13 +222,13 @@ impl RestorableContent {
     }
 }
 
-/// Returns for each manifest head why its content cannot be read, if it cannot.
+/// Reads large content here, or has a member read it.
 fn verify_large(
     service: &HistoryService,
     volume: &Arc<Volume>,
     heads: BTreeSet<Oid>,
     expired: &HashSet<Oid>,
-) -> HashMap<Oid, Option<SkipReason>> {
+) -> LargeVerdicts {
     let mut verdicts = HashMap::new();
     let mut lacking = Vec::new();
     for head in heads {
@@ -390,6 +394,23 @@ impl HistoryService {
         })
     }
 
+    /// Holds large content against expiry, and finds out which of it cannot be read.
+    pub(super) fn secure_large(
+        &self,
+        volume: &Arc<Volume>,
+        heads: BTreeSet<Oid>,
+    ) -> CommandResult<(Vec<ContentHold>, LargeVerdicts)> {
+        // Held content counts as in use, so what has expired is noted first.
+        if !heads.is_empty() {
+            self.surveyor.refresh_expired(volume)?;
+        }
+
+        let has_expired = |head: &Oid| volume.large_files().has_expired(head);
+        let expired: HashSet<Oid> = heads.iter().copied().filter(has_expired).collect();
+        let holds = heads.iter().map(|head| volume.hold_content(*head));
+        Ok((holds.collect(), verify_large(self, volume, heads, &expired)))
+    }
+
     /// Restores what can be read of a path, and reports the rest.
     pub(super) fn restore(&self, request: &RestoreCommand) -> CommandResult<ChangeReport> {
         let mut content = self.prepare_restore(request)?;
@@ -398,21 +419,8 @@ impl HistoryService {
         let path = request.of.path.clone();
         let spec = request.at.clone();
         let heads = content.list_large(self, request)?;
-        // Held content counts as in use, so what has expired is noted first.
-        if !heads.is_empty() {
-            self.surveyor.refresh_expired(&volume)?;
-        }
-
-        let expired: HashSet<Oid> = heads
-            .iter()
-            .copied()
-            .filter(|head| volume.large_files().has_expired(head))
-            .collect();
-        let _holds: Vec<_> = heads
-            .iter()
-            .map(|head| volume.hold_content(*head))
-            .collect();
-        content.large = Some(verify_large(self, &volume, heads, &expired));
+        let (_holds, verdicts) = self.secure_large(&volume, heads)?;
+        content.large = Some(verdicts);
         let made = volume.apply_changes_at(&request.of.path, move |view, stage, mint| {
             let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
                 stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
@@ -444,6 +452,7 @@ impl HistoryService {
                     removed: plan.removed,
                     more_skipped,
                     skipped,
+                    store: None,
                 },
                 changes: plan.changes,
             })

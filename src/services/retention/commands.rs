@@ -100,6 +100,10 @@ fn describe(reason: KeepReason) -> ReasonWording {
         KeepReason::Daily => ("daily", "old versions, by --keep-daily"),
         KeepReason::Monthly => ("monthly", "old versions, by --keep-monthly"),
         KeepReason::FormerRef => ("former-ref", "deleted or overwritten branches and tags"),
+        KeepReason::UnsettledStore => (
+            "unsettled-store",
+            "the sides of stores that are in conflict",
+        ),
         KeepReason::Upload => ("upload", "uploads that no commit names yet"),
         KeepReason::InUse => ("in-use", "open files"),
         KeepReason::SuccessorMissing => (

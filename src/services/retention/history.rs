@@ -251,7 +251,12 @@ impl HistoryCutter {
                 .complete_from_ms(&*volume.removals()?)
                 .map(|ms| ms / 1000),
             commits: plan.kept_commits,
-            snapshots: plan.cut.snapshots.len() as u64,
+            snapshots: plan
+                .cut
+                .snapshots
+                .iter()
+                .filter(|kept| kept.has_period())
+                .count() as u64,
             bytes: usage.kept_bytes,
             ref_bytes: usage.ref_bytes,
             expired_commits: plan.expired_commits,

@@ -30,6 +30,7 @@ use cellfs_storage::git::objects::ObjectStore;
 use crate::VolumeResult;
 use crate::history::chain::{self, CommitContext, CommitRequest, DurableCommit};
 use crate::history::paths::{find_vanished_dirs, new_place};
+use crate::history::stores::OvertakenStore;
 use crate::history::threshold::ThresholdResolver;
 use crate::history::view::View;
 use crate::inodes::chunk_spool::ChunkSpool;
@@ -98,6 +99,8 @@ pub(crate) struct CommitBatch {
     pub(crate) detached: bool,
     /// For a batch of changes in ordered directories, their leases.
     pub(crate) leases: BTreeSet<cellfs_base::id::LeaseId>,
+    /// The stores whose programs have missed a change from another node.
+    pub(crate) overtaken_stores: Vec<OvertakenStore>,
 }
 
 impl CommitBatch {
@@ -396,6 +399,10 @@ pub(crate) fn write_batch(
         message: &commit_message(batch, base.state == RecordState::empty(src)?),
     };
     let mut prepared = chain::prepare_commit(context, base, &stage, &request)?;
+    prepared
+        .stores
+        .overtaken
+        .clone_from(&batch.overtaken_stores);
     let mut idle_files = find_unchanged_saves(sight, batch, &blobs)?;
     idle_files.extend(&batch.idle_databases);
     prepared.keep_commit = idle::mark_idle(&stage, prepared.keep_commit, batch.stamp, &idle_files)?;

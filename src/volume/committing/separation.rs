@@ -287,6 +287,7 @@ impl Volume {
         let mut prepared = chain::prepare_commit(&context, view, stage, &request)?;
         prepared.keep_commit =
             idle::mark_idle(stage, prepared.keep_commit, stamp, &correction.idle_files)?;
+        prepared.stores.is_correction = true;
         chain::make_durable(&context, view, stage, prepared, reach).map(Some)
     }
 

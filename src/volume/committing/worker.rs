@@ -24,6 +24,7 @@ use super::prehash::PrehashThread;
 use super::show::{NextView, ViewChange};
 use crate::error::VolumeError;
 use crate::history::chain::{self, JournalCoverage, PreparedCommit};
+use crate::history::derive;
 use crate::history::view::View;
 use crate::history::writer::CommitWriter;
 use crate::inodes::blobs::{OVERLAY_KEPT, OVERLAYS_KEPT_MAX};
@@ -316,17 +317,31 @@ impl VolumeWorker<'_> {
         // prehash remember the base versions.
         self.commit_due()?;
         let _timer = OperationTimer::start(OperationLabel::Volume("merge"));
-        let base = self.volume.view();
-        if let Some(adopted) = self.volume.remover.admit_heads(self, ids)? {
+        self.merge_committed(ids, true)
+    }
+
+    /// `may_commit_stores` allows one further commit first, for the writes to stores that the heads change too.
+    fn merge_committed(&mut self, ids: &[Oid], may_commit_stores: bool) -> VolumeResult<()> {
+        let volume = self.volume;
+        let base = volume.view();
+        if let Some(adopted) = volume.remover.admit_heads(self, ids)? {
+            volume.note_overtaken(volume.find_stores_in_use(&adopted.base, &volume.view())?);
             let merge = UncorrectedMerge::of_heads(adopted.base, adopted.heads, self.volume.view());
             let correction = self.correct_merge(merge);
             return correction.map_or(Ok(()), |correction| self.show_commit(correction));
         }
 
-        let Some(view) = chain::admit_heads(&self.volume.store.commit_context(), &base, ids)?
+        let context = volume.store.commit_context();
+        let Some(view) = derive::extend_view(context.objects.clone(), context.cache, &base, ids)?
         else {
             return Ok(());
         };
+        let stores = volume.find_stores_in_use(&base, &view)?;
+        if may_commit_stores && self.commit_stores(&stores) {
+            return self.merge_committed(ids, false);
+        }
+        chain::log_admission(&context, ids)?;
+        volume.note_overtaken(stores);
         self.admitted.get_or_insert_with(Instant::now);
         self.set_aside_if_replaced(&view);
         let merge = UncorrectedMerge::of_heads(base, view.heads.clone(), view.clone());

@@ -129,7 +129,7 @@ impl VolumeFs {
             }
             match strategy {
                 OpenStrategy::Cached => {
-                    count_open(i, access.write);
+                    let i = count_open(&mut table, ino, access.write)?;
                     return Ok(match (i.passthrough.is_some(), i.pages) {
                         (true, _) => OpenMode::Uncached,
                         (false, PageCacheState::Old) => OpenMode::DropCache,
@@ -389,8 +389,7 @@ impl VolumeFs {
             }
             return Err(e);
         }
-        let i = table.inode_mut(ino)?;
-        count_open(i, write);
+        let i = count_open(table, ino, write)?;
         Ok(i.passthrough.as_ref().filter(|_| write).map(|d| d.entry))
     }
 
@@ -439,14 +438,18 @@ impl VolumeFs {
             // A file that was local across a restart has all its handles counted as writers.
             i.writers = i.writers.saturating_sub(u32::from(write)).min(i.opens);
             let last = i.opens == 0;
+            let has_writers = i.writers > 0;
             // A shell closes a duplicate descriptor before writing, so only the last close means
             // that the writer is done.
-            ready = i.writers == 0 && table.uncommitted.note_flush(ino);
+            ready = !has_writers && table.uncommitted.note_flush(ino);
             if write {
                 table.uncommitted.note_close(ino);
             }
             if ready {
                 table.waiting.note_close(ino, Instant::now());
+            }
+            if !has_writers {
+                table.note_last_writer(ino);
             }
             if last {
                 table.databases.note_last_close(ino);
@@ -470,10 +473,19 @@ impl VolumeFs {
     }
 }
 
-fn count_open(i: &mut VolumeInode, write: bool) {
+fn count_open(
+    table: &mut InodeTable,
+    ino: InodeNumber,
+    write: bool,
+) -> Result<&VolumeInode, VolumeError> {
+    if write {
+        table.store_writers.note_open(ino);
+    }
+    let i = table.inode_mut(ino)?;
     i.opens += 1;
     i.has_had_one_open = false;
     i.writers += u32::from(write);
+    Ok(i)
 }
 
 #[derive(Debug)]

@@ -50,6 +50,7 @@ mod racing;
 mod random_ops;
 mod saves;
 mod snapshots;
+mod stores;
 mod tenures;
 mod trash;
 mod whole_versions;

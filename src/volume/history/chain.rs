@@ -32,6 +32,7 @@ use cellfs_storage::git::objects::{
 };
 
 use super::derive;
+use super::stores::{self, StoreEvidence};
 use super::view::{HeadInfo, View};
 use crate::history::ancestry::HeadAncestry;
 use crate::journal::{HeadRecord, JournalEntry};
@@ -147,6 +148,7 @@ pub struct PreparedCommit {
     new_blobs: Vec<Oid>,
     /// The merge rules, or `None` for a commit without parents.
     pub rules: Option<MergeRules>,
+    pub(crate) stores: StoreEvidence,
 }
 
 impl PreparedCommit {
@@ -165,6 +167,7 @@ impl PreparedCommit {
             keep_commit: None,
             new_blobs: Vec::new(),
             rules: view.rules(),
+            stores: StoreEvidence::default(),
         }
     }
 
@@ -352,7 +355,7 @@ pub fn make_durable(
     context: &CommitContext<'_>,
     base: &View,
     stage: &MemoryStore,
-    s: PreparedCommit,
+    mut s: PreparedCommit,
     coverage: JournalCoverage,
 ) -> VolumeResult<DurableCommit> {
     debug_assert!(
@@ -362,6 +365,7 @@ pub fn make_durable(
             .all(|(branch, seq)| *branch != s.stamp.branch || *seq < s.stamp.seq),
         "no two commits have one dot"
     );
+    stores::update_note(context, base, stage, &mut s)?;
     let own = [(s.stamp.branch, s.stamp.seq)];
     let known = base.heads.iter().map(|h| h.seen.as_slice());
     let seen = record_commit::join_seen(known.chain([own.as_slice()]));
@@ -450,10 +454,16 @@ pub fn admit_heads(
     let Some(view) = derive::extend_view(context.objects.clone(), context.cache, base, ids)? else {
         return Ok(None);
     };
+    log_admission(context, ids)?;
+    Ok(Some(view))
+}
+
+/// Appends admitted heads to the journal.
+pub(crate) fn log_admission(context: &CommitContext<'_>, ids: &[Oid]) -> VolumeResult<()> {
     for id in ids {
         context.disk.append(&JournalEntry::Admitted(*id))?;
     }
-    Ok(Some(view))
+    Ok(())
 }
 
 /// Encodes the wide trees among a commit's objects as deltas from their stored versions.

@@ -136,6 +136,7 @@ pub struct InodeTable {
     pub locks: super::locks::LockTable,
     pub(crate) databases: super::database_table::DatabaseTable,
     pub(crate) ordered: super::ordering::OrderedState,
+    pub(crate) store_writers: super::store_writers::StoreWriters,
 }
 
 /// Local-only attributes of an inode that the kernel has forgotten. The kernel evicts inodes at
@@ -192,6 +193,7 @@ impl InodeTable {
             locks: Default::default(),
             databases: Default::default(),
             ordered: Default::default(),
+            store_writers: Default::default(),
         };
         table.inodes.insert(ROOT_INO, root_inode());
         table.by_id.insert(FileId::ROOT, ROOT_INO);

@@ -354,6 +354,9 @@ impl InodeTable {
             if let (Some(preview), Some(_)) = (i.data.preview(), &i.place) {
                 self.previews.insert(preview.clone(), i.ino, Instant::now());
             }
+            if i.writers > 0 {
+                self.store_writers.note_open(i.ino);
+            }
             self.inodes.insert(i.ino, i);
         }
         self.by_id = head.by_id.into_iter().collect();

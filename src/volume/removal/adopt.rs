@@ -222,9 +222,11 @@ impl HistoryRemover {
         // The points stay, but the new note must account for the commits that the old one did not
         // see.
         if needs_note {
+            let mut snapshots = BTreeSet::from_iter(removals.snapshots().into_iter().cloned());
+            snapshots.extend(self.keep_store_sides(&view, &removals.points)?);
             let cut = HistoryCut {
                 points: removals.points.clone(),
-                snapshots: removals.snapshots().into_iter().cloned().collect(),
+                snapshots: snapshots.into_iter().rev().collect(),
                 ref_patterns: removals
                     .cuts
                     .iter()

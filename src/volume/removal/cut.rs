@@ -13,8 +13,9 @@ use cellfs_model::cut_point::{CommitOutline, ancestry, choose_point, commit_date
 use cellfs_model::lifetime::{VersionVector, contains};
 use cellfs_model::record::commit;
 use cellfs_model::record::removal::{
-    CutPoint, HistoryCut, HistoryRemovals, KeptSnapshot, latest_points,
+    CutPoint, HistoryCut, HistoryRemovals, KeptSnapshot, latest_points, stand_in,
 };
+use cellfs_storage::git::objects::ObjectStore;
 
 use super::HistoryRemover;
 use super::adopt::{RemovalCommit, has_unexamined_push, late_heads};
@@ -209,6 +210,7 @@ impl HistoryRemover {
         let existing = removals.snapshots().into_iter();
         let recent = existing.filter(|snapshot| is_within_period(snapshot, &rule.policy, now_ms));
         snapshots.extend(recent.cloned());
+        snapshots.extend(self.keep_store_sides(&view, &points)?);
         let snapshots = Vec::from_iter(snapshots.into_iter().rev());
         let mut notes = removals
             .cuts
@@ -232,6 +234,23 @@ impl HistoryRemover {
             expired_commits,
             held_by,
         })
+    }
+
+    /// Returns a snapshot for each side of an unsettled store that lies before `points`.
+    pub(super) fn keep_store_sides(
+        &self,
+        view: &View,
+        points: &[CutPoint],
+    ) -> VolumeResult<Vec<KeptSnapshot>> {
+        let mut snapshots = Vec::new();
+        for store in self.store.list_unsettled(view)? {
+            for side in store.sides {
+                if stand_in(points, side.dot).is_some() && self.repo.has(&side.commit)? {
+                    snapshots.push(KeptSnapshot::of_store_side(side.commit));
+                }
+            }
+        }
+        Ok(snapshots)
     }
 
     /// Returns whether more than the notes of cuts lies between the cut and `record`. Without this check, each note

@@ -103,6 +103,8 @@ pub struct RefContents {
     pub current: HashSet<Sha256>,
     /// Reached by a former value of such a ref that is still kept.
     pub former: HashSet<Sha256>,
+    /// In a side of an unsettled store.
+    pub store_sides: HashSet<Sha256>,
 }
 
 /// See the module documentation.
@@ -175,6 +177,27 @@ pub(super) fn visit_large_contents(
             }
         })?;
     Ok(result?)
+}
+
+/// Returns the large content in the sides of a view's unsettled stores.
+fn list_side_contents(volume: &Volume, view: &View) -> VolumeResult<HashSet<Sha256>> {
+    let src = volume.store.source(view);
+    let mut found = HashSet::new();
+    for store in volume.store.list_unsettled(view)? {
+        for side in &store.sides {
+            for member in side
+                .read_contents(src, store.identity.widest_format())?
+                .unwrap_or_default()
+                .0
+            {
+                if member.entry.kind == FileKind::Large && src.objs.has(&member.entry.blob)? {
+                    let head = src.objs.get(&member.entry.blob, ObjectKind::Blob)?;
+                    found.extend(manifest::parse_head(&head).ok().map(|head| head.sha256));
+                }
+            }
+        }
+    }
+    Ok(found)
 }
 
 /// A value of a ref.
@@ -318,6 +341,7 @@ impl VersionIndex {
             snapshots: self.snapshots.spans(sha256),
             is_in_ref: refs.current.contains(sha256),
             is_in_former_ref: refs.former.contains(sha256),
+            is_in_store_side: refs.store_sides.contains(sha256),
             is_in_use: false,
             lacks_successor: false,
             is_purged: matches!(
@@ -575,7 +599,9 @@ impl VersionIndex {
         judge: &RetentionJudge,
     ) -> VolumeResult<RefContents> {
         let mut tips = HashSet::new();
+        let mut store_sides = HashSet::new();
         if let Some(view) = &self.view {
+            store_sides = list_side_contents(volume, view)?;
             let refs = volume.store.ref_table(view)?;
             tips.extend(refs.visible.values().map(|visible| visible.to));
         }
@@ -589,6 +615,7 @@ impl VersionIndex {
         Ok(RefContents {
             current: self.current_refs.all_files(&volume.repo)?.clone(),
             former: self.former_refs.all_files(&volume.repo)?.clone(),
+            store_sides,
         })
     }
 }

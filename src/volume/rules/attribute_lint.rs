@@ -12,7 +12,9 @@ use cellfs_storage::chunk::pointer::parse_pointer;
 use gix_attributes::StateRef;
 
 /// The attributes that cellfs reads.
-const ATTRIBUTES: [&str; 6] = ["merge", "large", "keep", "filter", "level", "copies"];
+const ATTRIBUTES: [&str; 7] = [
+    "merge", "large", "keep", "filter", "level", "copies", "store",
+];
 
 /// Describes up to `limit` mistakes, at most one for each line.
 pub(super) fn find_mistakes(bytes: &[u8], limit: usize) -> Vec<String> {
@@ -111,6 +113,9 @@ fn check_assignment(name: &str, state: StateRef<'_>) -> Option<String> {
             .parse::<CopyNumber>()
             .err()
             .map(|why| format!("copies is ignored: {why}")),
+        "store" => {
+            Some("store takes no value; write store, or -store to exempt the path".to_owned())
+        }
         "keep" if !value.split(',').all(is_tag) => {
             Some("write the tags without spaces or quotes, such as keep=archive,ssd".to_owned())
         }

@@ -154,6 +154,7 @@ pub fn classify(
         snapshots,
         is_in_ref,
         is_in_former_ref,
+        is_in_store_side,
         is_in_use,
         lacks_successor,
         is_purged,
@@ -161,6 +162,7 @@ pub fn classify(
     let other_reasons = [
         is_in_ref.then_some(KeepReason::Ref),
         is_in_former_ref.then_some(KeepReason::FormerRef),
+        is_in_store_side.then_some(KeepReason::UnsettledStore),
         is_in_use.then_some(KeepReason::InUse),
         lacks_successor.then_some(KeepReason::SuccessorMissing),
     ];
@@ -179,7 +181,11 @@ pub fn classify(
         Some(_) | None if *is_purged => ContentKind::Purged,
         Some(KeepReason::Ref) => ContentKind::LfsFile,
         Some(
-            KeepReason::Recent | KeepReason::Daily | KeepReason::Monthly | KeepReason::FormerRef,
+            KeepReason::Recent
+            | KeepReason::Daily
+            | KeepReason::Monthly
+            | KeepReason::FormerRef
+            | KeepReason::UnsettledStore,
         ) => ContentKind::OldVersion,
         Some(KeepReason::NoPolicy | KeepReason::UnknownOrigin) => {
             if !facts.lifetimes.is_empty() || !snapshots.is_empty() || *is_in_former_ref {

@@ -47,7 +47,8 @@ impl VolumeService {
     /// Describes the mistakes and file encodings that can be the cause of conflicts.
     pub fn conflict_warnings(&self, volume: &Volume, conflicts: &[ConflictReport]) -> Vec<String> {
         let mut warnings = self.attribute_warnings(volume);
-        for conflict in conflicts.iter().take(WARNINGS_MAX) {
+        let of_files = conflicts.iter().filter(|conflict| conflict.store.is_none());
+        for conflict in of_files.take(WARNINGS_MAX) {
             if let Ok(Some(why)) = check_merge_encoding(volume, conflict.path.as_bytes()) {
                 warnings.push(format!("{}: {why}", conflict.path));
             }

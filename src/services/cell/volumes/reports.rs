@@ -6,6 +6,7 @@ use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::history::repositories::RepositoryCommands;
+use cellfs_model::history::stores::StoreDetails;
 use serde::{Deserialize, Serialize};
 
 /// A mounted folder.
@@ -34,6 +35,9 @@ pub struct ConflictReport {
     /// For a git repository in the folder, whose copies are refs, the commands that settle them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repository: Option<RepositoryCommands>,
+    /// For a store, whose copies are its states below `.cellfs/at`, what else is known of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<StoreDetails>,
 }
 
 impl ConflictReport {
@@ -51,7 +55,8 @@ impl ConflictReport {
 pub struct VersionReport {
     /// The path showing the version.
     pub path: VolumePath,
-    /// `file`, `link` or `directory`; for a git repository, `repository` or `ref`.
+    /// `file`, `link` or `directory`; for a git repository, `repository` or `ref`; for a side that has
+    /// removed a store, `deleted`.
     pub kind: String,
     /// The author's node id. Empty if unknown.
     pub node: String,

@@ -56,7 +56,7 @@ fn add_history(
         .map_or(0, |point| volume.commit_times().time_of(point.stamp).ms);
     let is_lost = |old: &&KeptSnapshot| {
         let mut kept = plan.cut.snapshots.iter();
-        old.from_ms < point_ms && !kept.any(|kept| kept.commits == old.commits)
+        old.has_period() && old.from_ms < point_ms && !kept.any(|kept| kept.commits == old.commits)
     };
     loss.snapshots = kept_before.iter().filter(is_lost).count() as u64;
 

@@ -56,6 +56,7 @@ pub(crate) fn take_batch(
         idle_databases: databases.idle,
         detached: false,
         leases,
+        overtaken_stores: table.list_overtaken_stores(),
     };
     let view = table.view.clone();
     let sight = IntentContext {

@@ -14,7 +14,7 @@ use super::disks::DiskScan;
 use super::ledger::{Duty, Node, Place, Version, is_below};
 use super::steps::ordering::recover_voters;
 use super::steps::{
-    Interruption, StepResult, check_mirror_follows, check_repository, read_policy, review_limits,
+    Interruption, StepResult, check_mirror_follows, check_repository, check_store, read_policy, review_limits,
     violate,
 };
 use crate::{SOON, git};
@@ -260,6 +260,7 @@ pub fn settle(cell: &mut Cell) -> StepResult {
     })?;
     check_local_files(cell)?;
     check_repository(cell)?;
+    check_store(cell)?;
     check_purges(cell, members[0]).map(drop)
 }
 

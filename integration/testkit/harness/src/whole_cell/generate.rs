@@ -74,6 +74,9 @@ pub const MOTIFS: &[&str] = &[
      gc A; gc B; settle; git-commit B; | drain B A | leave A",
     "write A F small; write A E ?; settle; cut-off C; write B F small; save-unchanged C F; trash C E;
      write B E ?; | purge B F before; settle",
+    // The sides of a store meet cuts, kills and newcomers.
+    "use-store A; policy A second+history; settle; cut-off C; use-store C; use-store A; | use-store B; gc A; gc B;
+     settle; | kill A; write B F small; gc A; gc B; | join N share; settle; take-store C; | cut-off B; settle; use-store B",
     // A conversion meets purges, cuts, departures and concurrent changes.
     "write-blob A F; write-blob B E; settle; convert C D ?; | settle; purge A F before | purge A F whole | purge B D ?;
      policy A second+history; gc A; gc C; | join N share; leave C | drain A C | restore A E ? ?",

@@ -23,6 +23,7 @@ mod purges;
 mod pushes;
 mod restores;
 mod retention;
+mod stores;
 
 use std::fmt;
 
@@ -37,6 +38,7 @@ pub use machines::Backup;
 pub use mirrors::{MirrorServer, check_mirror_follows};
 pub use programs::{ProgramHistory, check_repository};
 pub use retention::read_policy;
+pub use stores::check_store;
 
 pub const FILE: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top"]);
 const PATH: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top", "a", "b"]);
@@ -72,6 +74,8 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("local", "sed-local", &[Running], files::sed_local),
     kind("programs", "git-commit", &[Running], programs::commit_in_repository),
     kind("programs", "git-gc", &[Running], programs::pack_repository),
+    kind("programs", "use-store", &[Running], stores::run_program),
+    kind("programs", "take-store", &[Running], stores::take_side),
     kind("programs", "save-unchanged", &[Running, FILE], programs::save_unchanged),
     kind("programs", "trash", &[Running, FILE], programs::move_to_trash),
     kind("programs", "save", &[Running, FILE, SIZE, Word(&["removal", "backup"])], programs::save),

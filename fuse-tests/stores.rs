@@ -1,0 +1,262 @@
+//! The stores of real programs: one conflict for each, whose sides are whole.
+
+mod programs;
+mod sequences;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use cellfs_services::volumes::reports::{ConflictReport, VersionReport};
+use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
+use testkit::noise;
+
+use self::programs::{LEVELDB, LMDB, run_script};
+
+fn list_conflicts(node: &RunningNode) -> Vec<ConflictReport> {
+    let mut listed: serde_json::Value =
+        serde_json::from_str(&node.cli(&["conflicts", "--json"])).expect("JSON");
+    serde_json::from_value(listed["conflicts"].take()).expect("the documented shape")
+}
+
+/// Returns the directory around the store, as a side has it.
+fn side_directory(node: &RunningNode, side: &VersionReport) -> PathBuf {
+    let store = node.at(side.path.to_string());
+    store.parent().expect("a directory").to_owned()
+}
+
+fn converge(nodes: &[&RunningNode]) {
+    nodes.iter().for_each(|node| node.wait_committed());
+    wait_converged(nodes, "cell", SOON);
+}
+
+/// Does some work while `b` is paused, and lets the nodes meet.
+fn work_apart(a: &RunningNode, b: &RunningNode, work: impl FnOnce()) {
+    converge(&[a, b]);
+    b.cli(&["sync"]);
+    b.cli(&["node", "pause"]);
+    work();
+    a.wait_committed();
+    b.wait_committed();
+    b.cli(&["node", "resume"]);
+    converge(&[a, b]);
+}
+
+fn keys(names: &[&str]) -> BTreeSet<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+fn resolve(node: &RunningNode, path: &str, take: &str) -> Result<String, String> {
+    let output = node.try_cli(&["resolve", "--volume", "cell", path, "--take", take]);
+    let messages = String::from_utf8_lossy(&output.stderr).into_owned();
+    if output.status.success() { Ok(messages) } else { Err(messages) }
+}
+
+fn start_with_leveldb(lab: &TestCluster) -> [RunningNode; 2] {
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    fs::create_dir(a.at("work")).expect("created");
+    run_script(LEVELDB.create, &a.at("work"), &[]);
+    LEVELDB.put(&a.at("work"), "first");
+    converge(&[&a, &b]);
+    [a, b]
+}
+
+#[needs::fuse]
+#[needs::files("/usr/lib/python3/dist-packages/plyvel")]
+#[test]
+fn a_database_that_a_laptop_only_opens_is_one_conflict_until_a_person_settles_it() {
+    let lab = TestCluster::new();
+    let [a, b] = start_with_leveldb(&lab);
+    a.write(".cellfsignore", "*.local\n");
+    a.write("work/db/notes.txt", "1\n2\n3\n");
+    a.write("work/db/settings.local", "local");
+    work_apart(&a, &b, || {
+        LEVELDB.put(&a.at("work"), "second");
+        LEVELDB.put(&a.at("work"), "third");
+        a.write("work/db/notes.txt", "one\n2\n3\n");
+        run_script(LEVELDB.read, &b.at("work"), &[]);
+        b.write("work/db/notes.txt", "1\n2\nthree\n");
+    });
+    for node in [&a, &b] {
+        let [conflict] = &list_conflicts(node)[..] else {
+            panic!("{:?}", list_conflicts(node));
+        };
+        let authors = BTreeSet::from_iter(conflict.copies.iter().map(|side| side.name.clone()));
+        assert_eq!(authors, keys(&[a.name(), b.name()]));
+        assert!(!conflict.store.as_ref().expect("a store").changed);
+        let warnings = node.status().warnings.join("\n");
+        assert!(warnings.contains("do not use it") && warnings.contains("cellfs order"), "{warnings}");
+    }
+
+    // The program's own run removes the conflicts of single files.
+    programs::try_script(LEVELDB.read, &b.at("work"), &[]);
+    b.write("work/db/000999.log", "");
+    converge(&[&a, &b]);
+    let open = File::open(a.at("work/db/LOCK")).expect("opened");
+    let refusal = resolve(&a, "work/db", a.name()).expect_err("the store is open");
+    assert!(refusal.contains("a program has work/db/LOCK open"), "{refusal}");
+    drop(open);
+    let refusal = resolve(&a, "work/db", "nobody").expect_err("no such side");
+    assert!(refusal.contains(b.name()) && refusal.contains(".cellfs/at/"), "{refusal}");
+
+    let notes = resolve(&a, "work/db", a.name()).expect("settled");
+    assert!(notes.contains("had changed since its sides met"), "{notes}");
+    let previous = notes.split_whitespace().find(|word| word.contains(".cellfs/at/"));
+    assert!(a.at(previous.expect("a path").trim_matches('\'')).join("000999.log").exists());
+    converge(&[&a, &b]);
+    assert_eq!(a.read("work/db/settings.local"), "local");
+    for node in [&a, &b] {
+        assert_eq!(LEVELDB.verify(&node.at("work")), keys(&["first", "second", "third"]));
+        assert_eq!(node.read("work/db/notes.txt"), "one\n2\nthree\n");
+        assert_eq!(list_conflicts(node), []);
+        assert!(!node.status().warnings.join("\n").contains("do not use it"));
+    }
+}
+
+#[needs::fuse]
+#[needs::files("/usr/lib/python3/dist-packages/plyvel")]
+#[test]
+fn a_program_that_writes_on_after_another_node_has_used_its_store_causes_a_conflict() {
+    let lab = TestCluster::new();
+    let [a, b] = start_with_leveldb(&lab);
+    let script = r#"/usr/bin/python3 -u -c 'import plyvel, sys
+db = plyvel.DB("db")
+for line in sys.stdin:
+    db.put(line.strip().encode(), b"value", sync=True)
+    print("done")'"#;
+    let mut command = programs::command(script, &a.at("work"), &lab.dir("home"));
+    let mut program = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("started");
+    let mut answers = BufReader::new(program.stdout.take().expect("a pipe")).lines();
+    let mut put = |key: &str| {
+        writeln!(program.stdin.as_ref().expect("a pipe"), "{key}").expect("sent");
+        answers.next().expect("an answer").expect("read");
+        a.cli(&["sync"]);
+        converge(&[&a, &b]);
+    };
+
+    put("before");
+    LEVELDB.put(&b.at("work"), "elsewhere");
+    converge(&[&a, &b]);
+    assert_eq!(list_conflicts(&a), []);
+    put("after");
+    assert!(program.wait().expect("ended").success());
+
+    converge(&[&a, &b]);
+    let [conflict] = &list_conflicts(&b)[..] else {
+        panic!("{:?}", list_conflicts(&b));
+    };
+    assert!(conflict.store.as_ref().expect("a store").changed);
+    let states = conflict.copies.iter().map(|side| LEVELDB.verify(&side_directory(&b, side)));
+    let expected = [keys(&["first", "before"]), keys(&["first", "before", "elsewhere"])];
+    assert_eq!(Vec::from_iter(states), expected);
+}
+
+#[needs::fuse]
+#[needs::programs("mdb_load")]
+#[test]
+fn readers_on_two_nodes_and_writers_in_an_ordered_directory_cause_no_conflict() {
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    fs::create_dir(a.at("work")).expect("created");
+    run_script(LMDB.create, &a.at("work"), &[]);
+    LMDB.put(&a.at("work"), "key-1");
+    work_apart(&a, &b, || {
+        LMDB.put(&a.at("work"), "key-2");
+        run_script(LMDB.read, &b.at("work"), &[]);
+    });
+    assert_eq!(list_conflicts(&b), []);
+    assert_eq!(LMDB.verify(&b.at("work")), keys(&["key-1", "key-2"]));
+
+    a.write(".gitattributes", "turns store\n");
+    fs::create_dir(a.at("turns")).expect("created");
+    a.write("turns/a", "");
+    a.cli(&["order", a.at("turns").to_str().expect("text")]);
+    converge(&[&a, &b]);
+    let mut open = File::options().append(true).open(a.at("turns/a")).expect("opened");
+    b.write("turns/b", "b");
+    a.wait_for("turns/b", "b");
+    open.write_all(b"a").expect("written");
+    drop(open);
+    b.wait_for("turns/a", "a");
+    converge(&[&a, &b]);
+    assert_eq!(list_conflicts(&b), []);
+}
+
+#[needs::fuse]
+#[test]
+fn the_sides_outlast_cuts_and_expiry_but_not_a_purge() {
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    a.write(".gitattributes", "vault store\nvault/* large=16kb\n");
+    fs::create_dir(a.at("vault")).expect("created");
+    a.write("vault/index", "empty");
+    let contents = [1, 2].map(|seed| noise(seed, 100_000));
+    work_apart(&a, &b, || {
+        for (node, content) in [&a, &b].into_iter().zip(&contents) {
+            node.write(&format!("vault/{}", node.name()), content);
+            node.write("vault/index", node.name());
+        }
+    });
+    a.cli(&["sync"]);
+    b.cli(&["sync"]);
+    fs::remove_dir_all(a.at("vault")).expect("removed");
+    a.write("old", "an expired version");
+    a.wait_committed();
+    a.write("old", "the current version");
+    a.cli(&["retention", "--keep-within", "1s", "--history"]);
+    converge(&[&a, &b]);
+    for node in [&a, &b] {
+        let is_cut = || {
+            node.cli(&["gc"]);
+            !crate::retention::history::stores(node, "an expired version")
+        };
+        wait_until(SOON, is_cut, || node.cli(&["retention"]));
+    }
+
+    let c = lab.node("c").join(&a.invite(1)).start();
+    converge(&[&a, &b, &c]);
+    let conflict = list_conflicts(&c).remove(0);
+    assert_eq!(conflict.main, None);
+    for (node, content) in [&a, &b].into_iter().zip(&contents) {
+        let side = conflict.copies.iter().find(|side| side.name == node.name());
+        let side = c.at(side.expect("a side").path.to_string());
+        assert_eq!(fs::read_to_string(side.join("index")).expect("read"), node.name());
+        assert!(fs::read(side.join(node.name())).expect("read") == *content);
+    }
+
+    let purged = format!("vault/{}", b.name());
+    a.cli(&["purge", "--volume", "cell", &purged, "--yes"]);
+    converge(&[&a, &b, &c]);
+    let conflict = list_conflicts(&c).remove(0);
+    let of_b = conflict.copies.iter().find(|side| side.name == b.name());
+    assert_eq!(conflict.store.expect("a store").incomplete, [of_b.expect("a side").path.clone()]);
+    let refusal = resolve(&c, "vault", b.name()).expect_err("incomplete");
+    assert!(refusal.contains(&purged) && refusal.contains("purged"), "{refusal}");
+    resolve(&c, "vault", a.name()).expect("settled");
+    b.wait_for("vault/index", a.name());
+    assert!(fs::read(b.at("vault").join(a.name())).expect("read") == contents[0]);
+}
+
+#[needs::fuse]
+#[test]
+fn a_side_is_not_taken_while_no_connected_node_has_its_content() {
+    let lab = TestCluster::new();
+    let a = lab.first("a");
+    let b = lab.node("b").join(&a.invite(1)).args(["--keep", "none"]).start();
+    a.write(".gitattributes", "vault/** store large=16kb\n");
+    fs::create_dir(a.at("vault")).expect("created");
+    work_apart(&a, &b, || {
+        a.write("vault/large", noise(1, 100_000));
+        b.write("vault/small", "small");
+    });
+    let a = a.stop();
+    let refusal = resolve(&b, "vault", "a").expect_err("the content is away");
+    assert!(refusal.contains("vault/large") && refusal.contains("no connected node"), "{refusal}");
+    assert_eq!(b.read("vault/small"), "small");
+
+    let a = a.start();
+    wait_until(SOON, || resolve(&b, "vault", "a").is_ok(), || b.log());
+    a.wait_gone("vault/small");
+}

@@ -1,0 +1,273 @@
+//! Seeded sequences of real programs on three nodes, with cuts of the network and of the history, and restarts.
+//!
+//! If those fall between the runs of the program, the store ends with every write, or as one conflict whose sides have
+//! them. If the network is cut at any time, the store ends sound or listed.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use harness::net::{self, TestNetwork};
+use harness::{RunningNode, SOON, TestCluster, rounds, wait_converged};
+use testkit::{SeededRng, read_seed};
+
+use super::programs::{self, StoreProgram, run_script, try_script};
+use super::{list_conflicts, side_directory};
+
+const NODES: usize = 3;
+const STEPS: usize = 14;
+/// The directory around the store.
+const AROUND: &str = "work";
+
+/// When the network is cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CutTiming {
+    BetweenRuns,
+    AnyTime,
+}
+
+struct StoreSequence {
+    program: &'static StoreProgram,
+    timing: CutTiming,
+    rng: SeededRng,
+    nodes: Vec<RunningNode>,
+    net: TestNetwork,
+    /// Nodes of one group hear each other.
+    groups: [usize; NODES],
+    /// The keys that the store or one of its sides must have.
+    keys: BTreeSet<String>,
+    writes: usize,
+}
+
+impl StoreSequence {
+    fn step(&mut self) {
+        let node: usize = self.rng.below(NODES);
+        match self.rng.below(14_u8) {
+            0..=5 => self.write(node),
+            6 | 7 => self.read(node),
+            8..=10 => self.regroup(),
+            11 => self.restart(node),
+            12 => self.cut_history(),
+            _ => self.check_and_settle(),
+        }
+    }
+
+    fn dir(&self, node: usize) -> PathBuf {
+        self.nodes[node].at(AROUND)
+    }
+
+    /// Runs a script, and returns whether it has worked on a store that one machine had.
+    fn run(&mut self, node: usize, script: &str, variables: &[(&str, &str)]) -> bool {
+        let dir = self.dir(node);
+        if self.timing == CutTiming::AnyTime {
+            let delay = Duration::from_millis(self.rng.below(400));
+            let cuts = self.rng.below(2_u8) == 0;
+            std::thread::scope(|scope| {
+                scope.spawn(|| try_script(script, &dir, variables));
+                std::thread::sleep(delay);
+                if cuts {
+                    self.regroup();
+                }
+            });
+            return false;
+        }
+
+        let is_whole = list_conflicts(&self.nodes[node]).is_empty();
+        let output = try_script(script, &dir, variables);
+        assert!(output.status.success() || !is_whole, "{output:?}");
+        self.await_arrival();
+        is_whole
+    }
+
+    fn write(&mut self, node: usize) {
+        self.writes += 1;
+        let key = format!("key-{}", self.writes);
+        let length = [10, 10, 40_000][self.rng.below(3_usize)];
+        let digits = (0..length).map(|_| char::from(b'0' + self.rng.below(10_u8)));
+        let value = String::from_iter(digits);
+        eprintln!("{} writes {key}, {length} bytes", self.nodes[node].name());
+        if self.run(node, self.program.write, &[("KEY", &key), ("VALUE", &value)]) {
+            self.keys.insert(key);
+        }
+    }
+
+    fn read(&mut self, node: usize) {
+        eprintln!("{} reads", self.nodes[node].name());
+        self.run(node, self.program.read, &[]);
+    }
+
+    /// Waits until the nodes of each group have the same commits, and the content of the store.
+    fn await_arrival(&self) {
+        self.nodes.iter().for_each(RunningNode::wait_committed);
+        for group in BTreeSet::from(self.groups) {
+            let members = (0..NODES).filter(|node| self.groups[*node] == group);
+            let members = Vec::from_iter(members.map(|node| &self.nodes[node]));
+            wait_converged(&members, "cell", 2 * SOON);
+            for member in members {
+                run_script("find . -type f -exec cat {} + >/dev/null", &member.at(AROUND), &[]);
+            }
+        }
+    }
+
+    fn set_groups(&mut self, groups: [usize; NODES]) {
+        eprintln!("the groups are {groups:?}");
+        self.groups = groups;
+        self.net.allow_only(|one, other| groups[one - 1] == groups[other - 1]);
+        if self.timing == CutTiming::BetweenRuns {
+            self.await_arrival();
+        }
+    }
+
+    fn regroup(&mut self) {
+        let choices = [[0, 0, 1], [0, 1, 0], [1, 0, 0], [0, 1, 2], [0, 0, 0]];
+        let groups = choices[self.rng.below(choices.len())];
+        self.set_groups(groups);
+    }
+
+    fn restart(&mut self, node: usize) {
+        eprintln!("{} restarts", self.nodes[node].name());
+        let setup = self.nodes.remove(node).stop();
+        self.nodes.insert(node, setup.start());
+    }
+
+    /// Has the nodes that reach a majority cut the history, and delete the large files that have expired.
+    fn cut_history(&self) {
+        eprintln!("the history is cut");
+        // The policy keeps the last second.
+        std::thread::sleep(Duration::from_millis(1100));
+        for (node, group) in self.nodes.iter().zip(self.groups) {
+            if self.groups.iter().filter(|other| **other == group).count() > 1 {
+                // A member that was cut off a moment ago may keep the command from its consent.
+                node.try_cli(&["gc"]);
+            }
+        }
+        if self.timing == CutTiming::BetweenRuns {
+            self.await_arrival();
+        }
+    }
+
+    /// Lets all nodes meet, checks the outcome, and settles a conflict.
+    fn check_and_settle(&mut self) {
+        self.set_groups([0; NODES]);
+        self.await_arrival();
+        let conflicts = list_conflicts(&self.nodes[0]);
+        eprintln!("the nodes have met: {conflicts:?}");
+        for node in &self.nodes[1..] {
+            let paths = |list: &[super::ConflictReport]| {
+                let copies = list.iter().flat_map(|conflict| &conflict.copies);
+                Vec::from_iter(copies.map(|copy| copy.path.clone()))
+            };
+            assert_eq!(paths(&list_conflicts(node)), paths(&conflicts));
+        }
+        if conflicts.is_empty() {
+            return self.check_all_nodes();
+        }
+        if self.timing == CutTiming::AnyTime {
+            return;
+        }
+
+        let [conflict] = &conflicts[..] else {
+            panic!("not one conflict");
+        };
+        assert_eq!(conflict.path.to_string(), format!("{AROUND}/{}", self.program.store));
+        self.cut_history();
+        let node = &self.nodes[self.rng.below(NODES)];
+        let mut states = Vec::new();
+        for side in &conflict.copies {
+            states.push(self.program.verify(&side_directory(node, side)));
+        }
+        let found = BTreeSet::from_iter(states.iter().flatten().cloned());
+        assert!(found.is_superset(&self.keys), "{states:?} lack some of {:?}", self.keys);
+
+        let chosen = self.rng.below(states.len());
+        let side = conflict.copies[chosen].path.to_string();
+        eprintln!("{} takes {side}", node.name());
+        let store = node.at(conflict.path.to_string());
+        node.cli(&["resolve", store.to_str().expect("text"), "--take", &side]);
+        self.keys = states.swap_remove(chosen);
+        self.await_arrival();
+        self.check_all_nodes();
+    }
+
+    fn check_all_nodes(&self) {
+        for node in &self.nodes {
+            assert_eq!(list_conflicts(node), [], "on {}", node.name());
+            let keys = self.program.verify(&node.at(AROUND));
+            if self.timing == CutTiming::BetweenRuns {
+                assert_eq!(keys, self.keys, "on {}", node.name());
+            }
+        }
+    }
+}
+
+fn run_sequences(program: &'static StoreProgram, timing: CutTiming) {
+    let first_seed = read_seed("CELLFS_TEST_STORE_SEED");
+    for seed in (first_seed..).take(rounds("CELLFS_TEST_STORE_SEQUENCES", 1)) {
+        eprintln!("seed {seed}: {timing:?}");
+        let lab = TestCluster::new();
+        let net = TestNetwork::bridge(NODES);
+        let mut sequence = StoreSequence {
+            program,
+            timing,
+            rng: SeededRng::new(seed),
+            nodes: net::cell(&net, &lab),
+            net,
+            groups: [0; NODES],
+            keys: BTreeSet::new(),
+            writes: 0,
+        };
+        let first = &sequence.nodes[0];
+        first.cli(&["retention", "--keep-within", "1s", "--history"]);
+        // A program would wait for a large file of which only a part has arrived.
+        if timing == CutTiming::BetweenRuns {
+            first.write(".gitattributes", "work/** large=16kb\n");
+        }
+        std::fs::create_dir(first.at(AROUND)).expect("created");
+        run_script(program.create, &first.at(AROUND), &[]);
+        sequence.await_arrival();
+
+        // Without this, many sequences would never have two sides.
+        sequence.write(0);
+        sequence.set_groups([0, 0, 1]);
+        (0..STEPS).for_each(|_| sequence.step());
+        sequence.check_and_settle();
+        if timing == CutTiming::BetweenRuns {
+            sequence.write(1);
+            sequence.check_all_nodes();
+        }
+    }
+}
+
+macro_rules! store_sequences {
+    ($name:ident, $program:expr, $(#[$between:meta])* => $(#[$need:meta])*) => {
+        mod $name {
+            use super::*;
+
+            $(#[$between])*
+            #[needs::fuse]
+            #[needs::namespaces]
+            $(#[$need])*
+            #[test]
+            fn keeps_every_write_in_the_store_or_in_a_side() {
+                run_sequences(&$program, CutTiming::BetweenRuns);
+            }
+
+            #[slow]
+            #[needs::fuse]
+            #[needs::namespaces]
+            $(#[$need])*
+            #[test]
+            fn is_sound_or_listed_after_cuts_at_any_time() {
+                run_sequences(&$program, CutTiming::AnyTime);
+            }
+        }
+    };
+}
+
+store_sequences!(leveldb, programs::LEVELDB, => #[needs::files("/usr/lib/python3/dist-packages/plyvel")]);
+store_sequences!(rocksdb, programs::ROCKSDB, #[slow] => #[needs::programs("ldb")]);
+store_sequences!(lmdb, programs::LMDB, #[slow] => #[needs::programs("mdb_load")]);
+store_sequences!(duckdb, programs::DUCKDB, => #[needs::programs("duckdb")]);
+store_sequences!(mercurial, programs::MERCURIAL, => #[needs::programs("hg")]);
+store_sequences!(subversion, programs::SUBVERSION, #[slow] => #[needs::programs("svnadmin")]);
+store_sequences!(borg, programs::BORG, #[slow] => #[needs::programs("borg")]);

@@ -1,0 +1,202 @@
+//! Chooses the sides of one store among the states that heads and notes offer.
+
+use std::collections::HashSet;
+
+use cellfs_base::id::BranchId;
+use cellfs_base::stamp::Dot;
+
+use super::contents::{StoreContents, StoreFingerprint};
+use super::formats::StoreFormat;
+use super::note::{StoreIdentity, StoreSide};
+use crate::merge::intent::IntentContext;
+use crate::merge::view::dot_of;
+use crate::record::commit::{self, RecordCommit, has_seen};
+use crate::record::draft::DotResolver;
+use crate::record::{RecordResult, RecordStore, git_commit};
+
+/// A state of a store that may be a side.
+#[derive(Clone, Debug)]
+pub(super) struct SideCandidate {
+    pub(super) side: StoreSide,
+    /// Whether the side comes from a note, which names its author already.
+    is_noted: bool,
+    /// `None` if a cut has removed the commit.
+    state: Option<CandidateState>,
+}
+
+#[derive(Clone, Debug)]
+struct CandidateState {
+    seen: Vec<(BranchId, u64)>,
+    contents: StoreContents,
+    fingerprint: StoreFingerprint,
+}
+
+impl CandidateState {
+    fn new(commit: &RecordCommit, contents: StoreContents) -> Self {
+        Self {
+            seen: commit.head.seen.clone(),
+            fingerprint: contents.fingerprint(),
+            contents,
+        }
+    }
+}
+
+impl SideCandidate {
+    /// Reads the store in a commit.
+    pub(super) fn of_commit(
+        src: RecordStore<'_>,
+        commit: &RecordCommit,
+        identity: &StoreIdentity,
+        format: &'static StoreFormat,
+    ) -> RecordResult<Self> {
+        let state = &commit.state;
+        let at = IntentContext { src, state };
+        let side = StoreSide {
+            commit: commit.id,
+            dot: commit.head.stamp.dot(),
+            path: identity.follow(at)?.path,
+            node: commit.head.node,
+            name: String::new(),
+            changed: commit.head.stamp,
+            overtaken_in: None,
+        };
+        let contents = StoreContents::read(at, &side.place(format))?;
+        Ok(Self {
+            side,
+            is_noted: false,
+            state: Some(CandidateState::new(commit, contents)),
+        })
+    }
+
+    /// Reads a side that a note has.
+    pub(super) fn of_note(
+        src: RecordStore<'_>,
+        side: &StoreSide,
+        format: &'static StoreFormat,
+    ) -> RecordResult<Self> {
+        let mut state = None;
+        if let Some(contents) = side.read_contents(src, format)? {
+            let commit = commit::decode(src.objs, &side.commit)?;
+            state = Some(CandidateState::new(&commit, contents));
+        }
+        Ok(Self {
+            side: side.clone(),
+            is_noted: true,
+            state,
+        })
+    }
+
+    pub(super) fn fingerprint(&self) -> Option<StoreFingerprint> {
+        self.state.as_ref().map(|state| state.fingerprint)
+    }
+
+    fn has_seen(&self, dot: Dot) -> bool {
+        let state = self.state.as_ref();
+        state.is_some_and(|state| has_seen(&state.seen, dot))
+    }
+
+    /// Returns whether `other` knows all that this side has done to the store.
+    pub(super) fn is_known_to(&self, other: &Self) -> bool {
+        if let Some(dot) = self.side.overtaken_in {
+            return other.has_seen(dot);
+        }
+        let has_no_news = match (&self.state, &other.state) {
+            (Some(own), Some(theirs)) => {
+                let contents = &own.contents;
+                !contents.has_change_unknown_to(&own.seen, &theirs.contents, &theirs.seen)
+            }
+            _ => false,
+        };
+        has_no_news || other.has_seen(self.side.dot)
+    }
+
+    fn is_same_state(&self, other: &Self) -> bool {
+        self.side.commit == other.side.commit
+            || self.state.is_some() && self.fingerprint() == other.fingerprint()
+    }
+
+    /// Names the node that wrote the latest of the files that `others` lack. A side that has only deleted files keeps
+    /// the author of its commit.
+    fn find_author(
+        &self,
+        src: RecordStore<'_>,
+        dots: &dyn DotResolver,
+        others: &[Self],
+    ) -> RecordResult<StoreSide> {
+        let mut side = self.side.clone();
+        let Some(state) = self.state.as_ref().filter(|_| !self.is_noted) else {
+            return Ok(side);
+        };
+        let is_news = |dot: Dot| {
+            side.overtaken_in.is_some() || others.iter().any(|other| !other.has_seen(dot))
+        };
+        let mut written = Vec::new();
+        for member in state.contents.data() {
+            let news = member.dots().filter(|(_, dot)| is_news(*dot));
+            written.extend(news.map(|(_, dot)| dot));
+        }
+
+        // The last commit of each branch is enough, and a store has few writers.
+        written.sort_unstable_by_key(|dot| std::cmp::Reverse(dot.seq));
+        let mut branches = HashSet::new();
+        written.retain(|dot| branches.insert(dot.branch));
+        let mut authors = Vec::new();
+        for dot in written {
+            let found = dots.record_commit(dot)?;
+            let found = found.map(|id| commit::decode(src.objs, &id)).transpose()?;
+            authors.extend(found.filter(|commit| commit.head.stamp.dot() == dot));
+        }
+        let author = match authors.into_iter().max_by_key(|commit| commit.head.stamp) {
+            Some(author) => author,
+            None => commit::decode(src.objs, &side.commit)?,
+        };
+
+        side.node = author.head.node;
+        side.changed = author.head.stamp;
+        let content = author.head.content;
+        let content = content.and_then(|id| git_commit::read(src.objs, &id).ok());
+        let own = content.filter(|content| dot_of(content) == Some(side.changed.dot()));
+        side.name = own.map(|content| content.author_name()).unwrap_or_default();
+        Ok(side)
+    }
+}
+
+/// Leaves out each candidate that a different one has gone on from, and all but one of those that are equal.
+pub(super) fn keep_latest(mut candidates: Vec<SideCandidate>) -> Vec<SideCandidate> {
+    // A side keeps the commit under which it is listed already.
+    candidates.sort_by_key(|candidate| {
+        (
+            !candidate.is_noted,
+            candidate.side.changed,
+            candidate.side.commit,
+        )
+    });
+    let is_outdated = |own: &SideCandidate| {
+        let mut others = candidates.iter().filter(|other| !own.is_same_state(other));
+        others.any(|other| own.is_known_to(other) && !other.is_known_to(own))
+    };
+    let mut latest: Vec<SideCandidate> = Vec::new();
+    for candidate in candidates
+        .iter()
+        .filter(|candidate| !is_outdated(candidate))
+    {
+        if !latest.iter().any(|kept| kept.is_same_state(candidate)) {
+            latest.push(candidate.clone());
+        }
+    }
+    latest
+}
+
+/// Turns the remaining candidates into the sides of a note.
+pub(super) fn describe_sides(
+    src: RecordStore<'_>,
+    dots: &dyn DotResolver,
+    candidates: &[SideCandidate],
+) -> RecordResult<Vec<StoreSide>> {
+    let mut sides = Vec::new();
+    for candidate in candidates {
+        sides.push(candidate.find_author(src, dots, candidates)?);
+    }
+    sides.sort_by_key(|side| (side.changed, side.commit));
+    Ok(sides)
+}

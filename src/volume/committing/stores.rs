@@ -1,0 +1,127 @@
+//! Watches over the [stores](cellfs_model::merge::stores) that a program of this node is using when a merge changes them.
+//!
+//! Such a program goes on from the state that it has read, but its later commits follow the merge, so the history
+//! would show no concurrent change. The node therefore commits the program's writes before the merge, and tells the
+//! next commit that changes the store. Ordered directories are exempt. Threads: the volume's, without the lock.
+
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+use cellfs_base::path::VolumePath;
+use cellfs_model::merge::stores::find_changed;
+use cellfs_model::merge::stores::finder::StorePlace;
+use cellfs_model::merge::stores::formats::MemberPart;
+use cellfs_storage::git::objects::LayeredStore;
+
+use super::demand::DemandScope;
+use super::plan::CommitPurpose;
+use super::worker::VolumeWorker;
+use crate::history::stores::OvertakenStore;
+use crate::history::view::View;
+use crate::inodes::inode::InodeNumber;
+use crate::{Volume, VolumeResult};
+
+/// The kernel reports the last close of a file after the program has ended.
+const CLOSE_REPORTED_WITHIN: Duration = Duration::from_secs(1);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A store that a merge changes, with the files of it that programs are writing.
+#[derive(Debug)]
+pub(super) struct StoreInUse {
+    store: OvertakenStore,
+    files: HashSet<InodeNumber>,
+    /// The paths of those files that have uncommitted content.
+    uncommitted: Vec<VolumePath>,
+}
+
+impl Volume {
+    /// Lists the stores that differ between two views, and that a program is writing.
+    pub(super) fn find_stores_in_use(
+        &self,
+        old: &View,
+        new: &View,
+    ) -> VolumeResult<Vec<StoreInUse>> {
+        if self.lock().written_inodes().next().is_none() {
+            return Ok(Vec::new());
+        }
+        let both = LayeredStore::new(old.stage.clone(), new.stage.clone());
+        let mut in_use = Vec::new();
+        for identity in find_changed(self.store.source_of(&both), &old.state, &new.state)? {
+            let Some(place) = identity.place() else {
+                continue;
+            };
+            let heads = old.head_ids();
+            let mut used = StoreInUse {
+                store: OvertakenStore { identity, heads },
+                files: HashSet::new(),
+                uncommitted: Vec::new(),
+            };
+
+            let table = self.lock();
+            let inodes = table
+                .written_inodes()
+                .filter_map(|ino| table.inodes.get(&ino));
+            for inode in inodes.filter(|inode| inode.lease.is_none()) {
+                let mut paths = table.list_paths(inode)?;
+                paths.retain(|path| place.part_of(path) == Some(MemberPart::Data));
+                used.files.extend(paths.first().map(|_| inode.ino));
+                if table.is_dirty(inode.ino) {
+                    used.uncommitted.extend(paths);
+                }
+            }
+            in_use.extend(Some(used).filter(|used| !used.files.is_empty()));
+        }
+        Ok(in_use)
+    }
+
+    /// Makes the next commit that changes one of `stores` list it as unsettled.
+    pub(super) fn note_overtaken(&self, stores: Vec<StoreInUse>) {
+        let mut table = self.lock();
+        for StoreInUse { store, files, .. } in stores {
+            table.store_writers.note_overtaken(store, files);
+        }
+    }
+
+    /// Returns a member of a store that a program has open.
+    ///
+    /// # Errors
+    /// Fails if the view cannot be read.
+    pub fn find_open_member(&self, place: &StorePlace) -> VolumeResult<Option<VolumePath>> {
+        let table = self.lock();
+        let open = table.inodes.values().filter(|inode| inode.opens > 0);
+        for inode in open.filter(|inode| inode.kind.has_bytes()) {
+            let mut paths = table.list_paths(inode)?.into_iter();
+            if let Some(path) = paths.find(|path| place.part_of(path).is_some()) {
+                return Ok(Some(path));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Gives a program that has just ended the time to be seen closing a store.
+    ///
+    /// # Errors
+    /// See [`Self::find_open_member`].
+    pub fn await_closed_store(&self, place: &StorePlace) -> VolumeResult<()> {
+        let deadline = Instant::now() + CLOSE_REPORTED_WITHIN;
+        while self.find_open_member(place)?.is_some() && Instant::now() < deadline {
+            std::thread::sleep(CLOSE_POLL_INTERVAL);
+        }
+        Ok(())
+    }
+}
+
+impl VolumeWorker<'_> {
+    /// Commits the writes to `stores`, so that they belong to this node's side. Returns whether there were any.
+    pub(super) fn commit_stores(&mut self, stores: &[StoreInUse]) -> bool {
+        let paths = Vec::from_iter(stores.iter().flat_map(|store| &store.uncommitted).cloned());
+        if paths.is_empty() {
+            return false;
+        }
+        // Writes that stay count as those of an overtaken program, so the merge need not wait for them.
+        if let Err(error) = self.commit(CommitPurpose::Barrier, DemandScope::Paths(paths)) {
+            tracing::debug!(%error, "cannot commit a store before another node's change of it");
+        }
+        true
+    }
+}

@@ -1,0 +1,111 @@
+//! Seeded runs of a made-up program on four nodes that exchange commits in any order, and settle at any time.
+//!
+//! The program keeps its keys in one file with a new name for each run, which `v/current` names.
+
+use std::collections::BTreeSet;
+
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use testkit::{SeededRng, read_seed};
+
+use super::super::random_ops::env_number;
+use super::*;
+
+const NODES: u8 = 4;
+const STEPS: usize = 40;
+
+type StoreKeys = BTreeSet<String>;
+
+/// Returns the keys of a store with the given names and contents, or `None` if no run has left it so.
+fn parse_store(files: &BTreeMap<String, String>) -> Option<StoreKeys> {
+    let keys = files.get(files.get("current")?).filter(|_| files.len() == 2)?;
+    Some(keys.split_whitespace().map(str::to_owned).collect())
+}
+
+fn read_folder(f: &VolumeFs) -> BTreeMap<String, String> {
+    let names = f.list(walk(f, "v")).unwrap().into_iter().map(|entry| entry.name.to_string());
+    names.map(|name| (name.clone(), get(f, &format!("v/{name}")))).collect()
+}
+
+/// Returns the keys of each side, or of the store if it has no entry. Each of those must be sound.
+fn read_states(f: &VolumeFs) -> Vec<StoreKeys> {
+    let history = history_of(f);
+    let stores = history.unsettled_stores(&history_tip(&f.volume().view())).unwrap();
+    assert_eq!(list_conflicts(f).len(), stores.len(), "{:?}", describe_conflicts(f));
+    let Some(store) = stores.first() else {
+        return vec![parse_store(&read_folder(f)).unwrap_or_else(|| panic!("{:?}", read_folder(f)))];
+    };
+
+    assert!(store.sides.len() > 1, "{store:?}");
+    let mut states = Vec::new();
+    for side in &store.sides {
+        let contents = history.side_contents(side, store.identity.widest_format()).unwrap();
+        let files = contents.unwrap().0.into_iter().map(|member| {
+            let bytes = f.volume().repo().get(&member.entry.blob, ObjectKind::Blob).unwrap();
+            (member.entry.name.to_string(), String::from_utf8_lossy(&bytes).into_owned())
+        });
+        let files = files.collect();
+        states.push(parse_store(&files).unwrap_or_else(|| panic!("{files:?} in {store:?}")));
+    }
+    states
+}
+
+/// Runs the program, which keeps the keys that it finds, and removes all other files.
+fn run_program(f: &VolumeFs, key: &str) {
+    let mut files = read_folder(f);
+    let found = files.remove("current").and_then(|name| files.get(&name).cloned());
+    let mut steps = Vec::from_iter(files.keys().map(|name| format!("v/{name}")));
+    steps.push(format!("v/{key}={} {key}", found.unwrap_or_default()));
+    steps.push(format!("v/current={key}"));
+    change(f, &Vec::from_iter(steps.iter().map(String::as_str)));
+}
+
+fn run_seed(seed: u64) {
+    let rng = &mut SeededRng::new(seed);
+    let cell = StoreTestCell::new(NODES, &[".gitattributes=v store", "v/current=start", "v/start=start"]);
+    let mut written = StoreKeys::new();
+    let mut given_up = StoreKeys::new();
+    for step in 0..STEPS {
+        let number = rng.below(cell.nodes.len());
+        let node = &cell.nodes[number];
+        let is_listed = !list_conflicts(node).is_empty();
+        match rng.below(10_u8) {
+            0 | 1 => {
+                eprintln!("node {number} writes key-{step}");
+                let key = format!("key-{step}");
+                run_program(node, &key);
+                written.extend((!is_listed).then_some(key));
+            }
+            2 | 3 => change(node, &[&format!("unrelated-{step}=")]),
+            4 if is_listed => {
+                let mut states = read_states(node);
+                let chosen = rng.below(states.len());
+                eprintln!("node {number} takes {chosen} of {states:?}");
+                settle(node, Some(chosen));
+                let kept = states.swap_remove(chosen);
+                given_up.extend(states.into_iter().flatten().filter(|key| !kept.contains(key)));
+                assert_eq!(read_states(node), [kept]);
+            }
+            _ => {
+                let other = rng.below(cell.nodes.len());
+                eprintln!("node {number} hears node {other}");
+                pull(cell.nodes[other].volume(), node.volume());
+            }
+        }
+        read_states(node);
+    }
+
+    cell.meet();
+    cell.listed();
+    let found = StoreKeys::from_iter(read_states(&cell.nodes[0]).into_iter().flatten());
+    let lost = Vec::from_iter(written.difference(&found).filter(|key| !given_up.contains(*key)));
+    assert!(lost.is_empty(), "{lost:?}");
+}
+
+#[test]
+fn every_write_is_in_the_store_or_in_a_sound_side() {
+    let first = read_seed("CELLFS_TEST_STORE_SEED");
+    for seed in first..first + env_number("CELLFS_TEST_STORE_SEEDS", 10) {
+        eprintln!("seed {seed}");
+        run_seed(seed);
+    }
+}

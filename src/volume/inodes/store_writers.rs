@@ -1,0 +1,68 @@
+//! Knows the files that are open for writing, and the stores that have changed under their programs.
+//!
+//! Threads: any, under the lock of the inode table.
+
+use std::collections::HashSet;
+
+use super::inode::InodeNumber;
+use super::inode_table::InodeTable;
+use crate::history::stores::OvertakenStore;
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub(crate) struct StoreWriters {
+    /// Has every inode with a handle that may write.
+    open: HashSet<InodeNumber>,
+    /// Each store with the files that its program had open, and has not closed since.
+    overtaken: Vec<(OvertakenStore, HashSet<InodeNumber>)>,
+}
+
+impl StoreWriters {
+    pub(crate) fn note_open(&mut self, ino: InodeNumber) {
+        self.open.insert(ino);
+    }
+
+    /// Notes that a store has changed under the program that has `files` open. An earlier such change counts first.
+    pub(crate) fn note_overtaken(&mut self, store: OvertakenStore, files: HashSet<InodeNumber>) {
+        let mut known = self.overtaken.iter_mut();
+        match known.find(|(_, open)| !open.is_disjoint(&files)) {
+            Some((_, open)) => open.extend(files),
+            None => self.overtaken.push((store, files)),
+        }
+    }
+}
+
+impl InodeTable {
+    /// Notes that the last handle that may write to an inode is closed.
+    pub(crate) fn note_last_writer(&mut self, ino: InodeNumber) {
+        self.store_writers.open.remove(&ino);
+        if !self.is_dirty(ino) {
+            for (_, files) in &mut self.store_writers.overtaken {
+                files.remove(&ino);
+            }
+        }
+    }
+
+    fn has_writer(&self, ino: InodeNumber) -> bool {
+        self.is_dirty(ino) || self.inodes.get(&ino).is_some_and(|inode| inode.writers > 0)
+    }
+
+    /// Lists the inodes that are open for writing, or have uncommitted content.
+    pub(crate) fn written_inodes(&self) -> impl Iterator<Item = InodeNumber> {
+        let open = self.store_writers.open.iter().copied();
+        let all = open.chain(self.uncommitted.dirty_inodes());
+        all.filter(|ino| self.has_writer(*ino))
+    }
+
+    /// Lists the stores whose programs may still write with an outdated idea of them, and forgets the others.
+    pub(crate) fn list_overtaken_stores(&mut self) -> Vec<OvertakenStore> {
+        let mut overtaken = std::mem::take(&mut self.store_writers.overtaken);
+        overtaken.retain_mut(|(_, files)| {
+            files.retain(|ino| self.has_writer(*ino));
+            !files.is_empty()
+        });
+        let stores = overtaken.iter().map(|(store, _)| store.clone()).collect();
+        self.store_writers.overtaken = overtaken;
+        stores
+    }
+}
