@@ -51,7 +51,11 @@ fn keys(names: &[&str]) -> BTreeSet<String> {
 fn resolve(node: &RunningNode, path: &str, take: &str) -> Result<String, String> {
     let output = node.try_cli(&["resolve", "--volume", "cell", path, "--take", take]);
     let messages = String::from_utf8_lossy(&output.stderr).into_owned();
-    if output.status.success() { Ok(messages) } else { Err(messages) }
+    if output.status.success() {
+        Ok(messages)
+    } else {
+        Err(messages)
+    }
 }
 
 fn start_with_leveldb(lab: &TestCluster) -> [RunningNode; 2] {
@@ -87,7 +91,10 @@ fn a_database_that_a_laptop_only_opens_is_one_conflict_until_a_person_settles_it
         assert_eq!(authors, keys(&[a.name(), b.name()]));
         assert!(!conflict.store.as_ref().expect("a store").changed);
         let warnings = node.status().warnings.join("\n");
-        assert!(warnings.contains("do not use it") && warnings.contains("cellfs order"), "{warnings}");
+        assert!(
+            warnings.contains("do not use it") && warnings.contains("cellfs order"),
+            "{warnings}"
+        );
     }
 
     // The program's own run removes the conflicts of single files.
@@ -96,19 +103,34 @@ fn a_database_that_a_laptop_only_opens_is_one_conflict_until_a_person_settles_it
     converge(&[&a, &b]);
     let open = File::open(a.at("work/db/LOCK")).expect("opened");
     let refusal = resolve(&a, "work/db", a.name()).expect_err("the store is open");
-    assert!(refusal.contains("a program has work/db/LOCK open"), "{refusal}");
+    assert!(
+        refusal.contains("a program has work/db/LOCK open"),
+        "{refusal}"
+    );
     drop(open);
     let refusal = resolve(&a, "work/db", "nobody").expect_err("no such side");
-    assert!(refusal.contains(b.name()) && refusal.contains(".cellfs/at/"), "{refusal}");
+    assert!(
+        refusal.contains(b.name()) && refusal.contains(".cellfs/at/"),
+        "{refusal}"
+    );
 
     let notes = resolve(&a, "work/db", a.name()).expect("settled");
     assert!(notes.contains("had changed since its sides met"), "{notes}");
-    let previous = notes.split_whitespace().find(|word| word.contains(".cellfs/at/"));
-    assert!(a.at(previous.expect("a path").trim_matches('\'')).join("000999.log").exists());
+    let previous = notes
+        .split_whitespace()
+        .find(|word| word.contains(".cellfs/at/"));
+    assert!(
+        a.at(previous.expect("a path").trim_matches('\''))
+            .join("000999.log")
+            .exists()
+    );
     converge(&[&a, &b]);
     assert_eq!(a.read("work/db/settings.local"), "local");
     for node in [&a, &b] {
-        assert_eq!(LEVELDB.verify(&node.at("work")), keys(&["first", "second", "third"]));
+        assert_eq!(
+            LEVELDB.verify(&node.at("work")),
+            keys(&["first", "second", "third"])
+        );
         assert_eq!(node.read("work/db/notes.txt"), "one\n2\nthree\n");
         assert_eq!(list_conflicts(node), []);
         assert!(!node.status().warnings.join("\n").contains("do not use it"));
@@ -127,7 +149,11 @@ for line in sys.stdin:
     db.put(line.strip().encode(), b"value", sync=True)
     print("done")'"#;
     let mut command = programs::command(script, &a.at("work"), &lab.dir("home"));
-    let mut program = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("started");
+    let mut program = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("started");
     let mut answers = BufReader::new(program.stdout.take().expect("a pipe")).lines();
     let mut put = |key: &str| {
         writeln!(program.stdin.as_ref().expect("a pipe"), "{key}").expect("sent");
@@ -148,8 +174,14 @@ for line in sys.stdin:
         panic!("{:?}", list_conflicts(&b));
     };
     assert!(conflict.store.as_ref().expect("a store").changed);
-    let states = conflict.copies.iter().map(|side| LEVELDB.verify(&side_directory(&b, side)));
-    let expected = [keys(&["first", "before"]), keys(&["first", "before", "elsewhere"])];
+    let states = conflict
+        .copies
+        .iter()
+        .map(|side| LEVELDB.verify(&side_directory(&b, side)));
+    let expected = [
+        keys(&["first", "before"]),
+        keys(&["first", "before", "elsewhere"]),
+    ];
     assert_eq!(Vec::from_iter(states), expected);
 }
 
@@ -174,7 +206,10 @@ fn readers_on_two_nodes_and_writers_in_an_ordered_directory_cause_no_conflict() 
     a.write("turns/a", "");
     a.cli(&["order", a.at("turns").to_str().expect("text")]);
     converge(&[&a, &b]);
-    let mut open = File::options().append(true).open(a.at("turns/a")).expect("opened");
+    let mut open = File::options()
+        .append(true)
+        .open(a.at("turns/a"))
+        .expect("opened");
     b.write("turns/b", "b");
     a.wait_for("turns/b", "b");
     open.write_all(b"a").expect("written");
@@ -222,7 +257,10 @@ fn the_sides_outlast_cuts_and_expiry_but_not_a_purge() {
     for (node, content) in [&a, &b].into_iter().zip(&contents) {
         let side = conflict.copies.iter().find(|side| side.name == node.name());
         let side = c.at(side.expect("a side").path.to_string());
-        assert_eq!(fs::read_to_string(side.join("index")).expect("read"), node.name());
+        assert_eq!(
+            fs::read_to_string(side.join("index")).expect("read"),
+            node.name()
+        );
         assert!(fs::read(side.join(node.name())).expect("read") == *content);
     }
 
@@ -231,9 +269,15 @@ fn the_sides_outlast_cuts_and_expiry_but_not_a_purge() {
     converge(&[&a, &b, &c]);
     let conflict = list_conflicts(&c).remove(0);
     let of_b = conflict.copies.iter().find(|side| side.name == b.name());
-    assert_eq!(conflict.store.expect("a store").incomplete, [of_b.expect("a side").path.clone()]);
+    assert_eq!(
+        conflict.store.expect("a store").incomplete,
+        [of_b.expect("a side").path.clone()]
+    );
     let refusal = resolve(&c, "vault", b.name()).expect_err("incomplete");
-    assert!(refusal.contains(&purged) && refusal.contains("purged"), "{refusal}");
+    assert!(
+        refusal.contains(&purged) && refusal.contains("purged"),
+        "{refusal}"
+    );
     resolve(&c, "vault", a.name()).expect("settled");
     b.wait_for("vault/index", a.name());
     assert!(fs::read(b.at("vault").join(a.name())).expect("read") == contents[0]);
@@ -244,7 +288,11 @@ fn the_sides_outlast_cuts_and_expiry_but_not_a_purge() {
 fn a_side_is_not_taken_while_no_connected_node_has_its_content() {
     let lab = TestCluster::new();
     let a = lab.first("a");
-    let b = lab.node("b").join(&a.invite(1)).args(["--keep", "none"]).start();
+    let b = lab
+        .node("b")
+        .join(&a.invite(1))
+        .args(["--keep", "none"])
+        .start();
     a.write(".gitattributes", "vault/** store large=16kb\n");
     fs::create_dir(a.at("vault")).expect("created");
     work_apart(&a, &b, || {
@@ -253,7 +301,10 @@ fn a_side_is_not_taken_while_no_connected_node_has_its_content() {
     });
     let a = a.stop();
     let refusal = resolve(&b, "vault", "a").expect_err("the content is away");
-    assert!(refusal.contains("vault/large") && refusal.contains("no connected node"), "{refusal}");
+    assert!(
+        refusal.contains("vault/large") && refusal.contains("no connected node"),
+        "{refusal}"
+    );
     assert_eq!(b.read("vault/small"), "small");
 
     let a = a.start();

@@ -86,7 +86,11 @@ impl StoreSequence {
         let digits = (0..length).map(|_| char::from(b'0' + self.rng.below(10_u8)));
         let value = String::from_iter(digits);
         eprintln!("{} writes {key}, {length} bytes", self.nodes[node].name());
-        if self.run(node, self.program.write, &[("KEY", &key), ("VALUE", &value)]) {
+        if self.run(
+            node,
+            self.program.write,
+            &[("KEY", &key), ("VALUE", &value)],
+        ) {
             self.keys.insert(key);
         }
     }
@@ -104,7 +108,11 @@ impl StoreSequence {
             let members = Vec::from_iter(members.map(|node| &self.nodes[node]));
             wait_converged(&members, "cell", 2 * SOON);
             for member in members {
-                run_script("find . -type f -exec cat {} + >/dev/null", &member.at(AROUND), &[]);
+                run_script(
+                    "find . -type f -exec cat {} + >/dev/null",
+                    &member.at(AROUND),
+                    &[],
+                );
             }
         }
     }
@@ -112,7 +120,8 @@ impl StoreSequence {
     fn set_groups(&mut self, groups: [usize; NODES]) {
         eprintln!("the groups are {groups:?}");
         self.groups = groups;
-        self.net.allow_only(|one, other| groups[one - 1] == groups[other - 1]);
+        self.net
+            .allow_only(|one, other| groups[one - 1] == groups[other - 1]);
         if self.timing == CutTiming::BetweenRuns {
             self.await_arrival();
         }
@@ -169,7 +178,10 @@ impl StoreSequence {
         let [conflict] = &conflicts[..] else {
             panic!("not one conflict");
         };
-        assert_eq!(conflict.path.to_string(), format!("{AROUND}/{}", self.program.store));
+        assert_eq!(
+            conflict.path.to_string(),
+            format!("{AROUND}/{}", self.program.store)
+        );
         self.cut_history();
         let node = &self.nodes[self.rng.below(NODES)];
         let mut states = Vec::new();
@@ -177,7 +189,11 @@ impl StoreSequence {
             states.push(self.program.verify(&side_directory(node, side)));
         }
         let found = BTreeSet::from_iter(states.iter().flatten().cloned());
-        assert!(found.is_superset(&self.keys), "{states:?} lack some of {:?}", self.keys);
+        assert!(
+            found.is_superset(&self.keys),
+            "{states:?} lack some of {:?}",
+            self.keys
+        );
 
         let chosen = self.rng.below(states.len());
         let side = conflict.copies[chosen].path.to_string();

@@ -293,7 +293,7 @@ impl<'a> StoreMeeting<'a> {
         if offered.noted.is_empty() && offered.whole.iter().any(is_whole) {
             return Ok(None);
         }
-        let latest = keep_latest([offered.noted, offered.whole].concat());
+        let latest = keep_latest([offered.noted, offered.whole, offered.settled].concat());
         Ok(Some(UnsettledStore {
             identity,
             sides: describe_sides(self.joined.src, self.dots, &latest)?,
@@ -319,8 +319,7 @@ impl<'a> StoreMeeting<'a> {
             }
         }
 
-        let mut accepted = Vec::new();
-        for (own, entries) in mixed {
+        for (mut own, entries) in mixed {
             let mut sides = Vec::new();
             for side in entries.iter().flat_map(|entry| &entry.sides) {
                 sides.push(SideCandidate::of_note(src, side, format)?);
@@ -329,7 +328,8 @@ impl<'a> StoreMeeting<'a> {
             let has_settled =
                 |whole: &SideCandidate| sides.iter().all(|side| side.is_known_to(whole));
             if offered.whole.iter().any(has_settled) {
-                accepted.push(own);
+                own.side.is_mixture = true;
+                offered.settled.push(own);
             } else {
                 offered.has_changed |= entries
                     .iter()
@@ -337,8 +337,6 @@ impl<'a> StoreMeeting<'a> {
                 offered.noted.extend(sides);
             }
         }
-        // What a program did to such a mixture is a change that the person had not seen.
-        offered.whole.extend(accepted);
         Ok(offered)
     }
 
@@ -390,7 +388,9 @@ impl<'a> StoreMeeting<'a> {
 struct OfferedStates {
     /// The states of the heads that have no mixture.
     whole: Vec<SideCandidate>,
-    /// The sides in the notes of the other heads.
+    /// The mixtures that a person has settled elsewhere. A change of one is a change that the person had not seen.
+    settled: Vec<SideCandidate>,
+    /// The sides in the notes of the remaining heads.
     noted: Vec<SideCandidate>,
     /// Whether one of those heads has changed its mixture.
     has_changed: bool,

@@ -37,6 +37,8 @@ pub struct StoreSide {
     pub name: String,
     /// The commit in which the node changed the store.
     pub changed: Stamp,
+    /// Whether the state is a mixture that had been changed on one node while a person settled it on another.
+    pub is_mixture: bool,
     /// Set if a program had this state open while a later one arrived. The program wrote on in that commit.
     pub overtaken_in: Option<Dot>,
 }

@@ -58,6 +58,7 @@ impl SideCandidate {
             node: commit.head.node,
             name: String::new(),
             changed: commit.head.stamp,
+            is_mixture: false,
             overtaken_in: None,
         };
         let contents = StoreContents::read(at, &side.place(format))?;
@@ -173,7 +174,10 @@ pub(super) fn keep_latest(mut candidates: Vec<SideCandidate>) -> Vec<SideCandida
     });
     let is_outdated = |own: &SideCandidate| {
         let mut others = candidates.iter().filter(|other| !own.is_same_state(other));
-        others.any(|other| own.is_known_to(other) && !other.is_known_to(own))
+        // Nobody has chosen a mixture, so it replaces no whole state.
+        others.any(|other| {
+            (own.side.is_mixture || !other.side.is_mixture) && own.is_known_to(other) && !other.is_known_to(own)
+        })
     };
     let mut latest: Vec<SideCandidate> = Vec::new();
     for candidate in candidates

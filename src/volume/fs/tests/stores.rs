@@ -79,13 +79,17 @@ fn change(f: &VolumeFs, steps: &[&str]) {
     for step in steps {
         if let Some((path, text)) = step.split_once('=') {
             let names = split(path).0.split('/').filter(|name| !name.is_empty());
-            names.fold(ROOT_INO, |dir, name| match f.lookup(dir, name.as_bytes()).unwrap() {
-                Some(found) => found.ino,
-                None => f.mkdir(dir, name.as_bytes(), 0o755, ME).unwrap().ino,
+            names.fold(ROOT_INO, |dir, name| {
+                match f.lookup(dir, name.as_bytes()).unwrap() {
+                    Some(found) => found.ino,
+                    None => f.mkdir(dir, name.as_bytes(), 0o755, ME).unwrap().ino,
+                }
             });
             put(f, path, text);
         } else if let Some((from, to)) = step.split_once('>') {
-            let [from, to] = [from, to].map(split).map(|(dir, name)| RawFolderName::new(walk(f, dir), name.as_bytes()));
+            let [from, to] = [from, to]
+                .map(split)
+                .map(|(dir, name)| RawFolderName::new(walk(f, dir), name.as_bytes()));
             f.rename(from, to, RenameMode::Replace).unwrap();
         } else {
             remove_all(f, step);
@@ -128,24 +132,33 @@ fn settle(f: &VolumeFs, position: Option<usize>) {
             local_paths: &[],
             is_readable: &|_| true,
         };
-        history.settle_store(&now, choice, stage, mint).map(|plan| ChangeRequest {
-            changes: plan.changes,
-            message: "settle".to_owned(),
-            output: (),
-        })
+        history
+            .settle_store(&now, choice, stage, mint)
+            .map(|plan| ChangeRequest {
+                changes: plan.changes,
+                message: "settle".to_owned(),
+                output: (),
+            })
     });
     made.unwrap().unwrap();
 }
 
 fn take(f: &VolumeFs, node: &str) {
     let sides = list_conflicts(f).remove(0).copies;
-    settle(f, Some(sides.iter().position(|side| side.name == node).unwrap()));
+    settle(
+        f,
+        Some(sides.iter().position(|side| side.name == node).unwrap()),
+    );
 }
 
 /// Lists the files as `PATH=TEXT`.
 fn files_of(f: &VolumeFs) -> Vec<String> {
-    let files = tree_contents(f).into_iter().filter(|(_, file)| file.0 != FileKind::Dir);
-    files.map(|(path, file)| format!("{}={}", &path[1..], String::from_utf8_lossy(&file.3))).collect()
+    let files = tree_contents(f)
+        .into_iter()
+        .filter(|(_, file)| file.0 != FileKind::Dir);
+    files
+        .map(|(path, file)| format!("{}={}", &path[1..], String::from_utf8_lossy(&file.3)))
+        .collect()
 }
 
 const LEVELDB: [&str; 3] = ["db/CURRENT=MANIFEST-1", "db/MANIFEST-1=base", "db/LOG=base"];
@@ -155,11 +168,21 @@ const VAULT: [&str; 3] = [".gitattributes=v store", "v/a=base", "v/b=base"];
 fn only_changes_of_one_stores_data_on_both_sides_make_an_entry() {
     type Steps<'a> = &'a [&'a str];
     let hg = ["w/.hg/requires=", "w/.hg/store/a.i=", "w/text=1\n2\n3\n"];
-    let postgres = ["pg/PG_VERSION=15", "pg/global/pg_control=", "pg/pg_hba.conf="];
-    let svn = ["r/format=5", "r/db/fs-type=fsfs", "r/db/uuid=", "r/conf/authz="];
+    let postgres = [
+        "pg/PG_VERSION=15",
+        "pg/global/pg_control=",
+        "pg/pg_hba.conf=",
+    ];
+    let svn = [
+        "r/format=5",
+        "r/db/fs-type=fsfs",
+        "r/db/uuid=",
+        "r/conf/authz=",
+    ];
     let borg = ["r/config=[repository]", "r/data/0/0=", "r/README="];
     let git = |config| ["g/HEAD=ref: refs/heads/main", "g/objects/info/x=", config];
-    let unknown = git("g/config=[core]\nrepositoryformatversion = 1\n[extensions]\nfuture = true\n");
+    let unknown =
+        git("g/config=[core]\nrepositoryformatversion = 1\n[extensions]\nfuture = true\n");
     let known = git("g/config=[core]\nrepositoryformatversion = 0\n");
     let nested = [".gitattributes=v store", "v/db/CURRENT=MANIFEST-1"];
     let exempt = [".gitattributes=db -store", LEVELDB[0]];
@@ -214,9 +237,15 @@ fn only_changes_of_one_stores_data_on_both_sides_make_an_entry() {
             change(&cell.nodes[1], &["unrelated"]);
             cell.meet();
             if expected[0].starts_with("moved") {
-                wanted = wanted.iter().map(|file| file.replace("db/", "moved/")).collect();
+                wanted = wanted
+                    .iter()
+                    .map(|file| file.replace("db/", "moved/"))
+                    .collect();
             }
-            assert_eq!((cell.listed(), files_of(&cell.nodes[0])), (Vec::new(), wanted));
+            assert_eq!(
+                (cell.listed(), files_of(&cell.nodes[0])),
+                (Vec::new(), wanted)
+            );
         }
     }
 }

@@ -14,8 +14,8 @@ use super::disks::DiskScan;
 use super::ledger::{Duty, Node, Place, Version, is_below};
 use super::steps::ordering::recover_voters;
 use super::steps::{
-    Interruption, StepResult, check_mirror_follows, check_repository, check_store, read_policy, review_limits,
-    violate,
+    Interruption, StepResult, check_mirror_follows, check_repository, check_store, read_policy,
+    review_limits, violate,
 };
 use crate::{SOON, git};
 

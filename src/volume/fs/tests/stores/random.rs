@@ -17,25 +17,34 @@ type StoreKeys = BTreeSet<String>;
 
 /// Returns the keys of a store with the given names and contents, or `None` if no run has left it so.
 fn parse_store(files: &BTreeMap<String, String>) -> Option<StoreKeys> {
-    let keys = files.get(files.get("current")?).filter(|_| files.len() == 2)?;
+    let keys = files
+        .get(files.get("current")?)
+        .filter(|_| files.len() == 2)?;
     Some(keys.split_whitespace().map(str::to_owned).collect())
 }
 
 fn read_folder(f: &VolumeFs) -> BTreeMap<String, String> {
-    let names = f.list(walk(f, "v")).unwrap().into_iter().map(|entry| entry.name.to_string());
-    names.map(|name| (name.clone(), get(f, &format!("v/{name}")))).collect()
+    let names = f
+        .list(walk(f, "v"))
+        .unwrap()
+        .into_iter()
+        .map(|entry| entry.name.to_string());
+    names
+        .map(|name| (name.clone(), get(f, &format!("v/{name}"))))
+        .collect()
 }
 
-/// Returns the keys of each side, or of the store if it has no entry. Each of those must be sound.
-fn read_states(f: &VolumeFs) -> Vec<StoreKeys> {
+/// Returns the keys of each side, or of the store if it has no entry. Only a side that is a mixture may be unsound.
+fn read_states(f: &VolumeFs, allows_mixtures: bool) -> Vec<Option<StoreKeys>> {
     let history = history_of(f);
     let stores = history.unsettled_stores(&history_tip(&f.volume().view())).unwrap();
     assert_eq!(list_conflicts(f).len(), stores.len(), "{:?}", describe_conflicts(f));
     let Some(store) = stores.first() else {
-        return vec![parse_store(&read_folder(f)).unwrap_or_else(|| panic!("{:?}", read_folder(f)))];
+        let keys = parse_store(&read_folder(f));
+        assert!(keys.is_some(), "{:?}", read_folder(f));
+        return vec![keys];
     };
 
-    assert!(store.sides.len() > 1, "{store:?}");
     let mut states = Vec::new();
     for side in &store.sides {
         let contents = history.side_contents(side, store.identity.widest_format()).unwrap();
@@ -44,15 +53,20 @@ fn read_states(f: &VolumeFs) -> Vec<StoreKeys> {
             (member.entry.name.to_string(), String::from_utf8_lossy(&bytes).into_owned())
         });
         let files = files.collect();
-        states.push(parse_store(&files).unwrap_or_else(|| panic!("{files:?} in {store:?}")));
+        let keys = parse_store(&files);
+        assert!(keys.is_some() || allows_mixtures && side.is_mixture, "{files:?} in {store:?}");
+        states.push(keys);
     }
+    assert!(states.iter().any(Option::is_some), "{store:?}");
     states
 }
 
 /// Runs the program, which keeps the keys that it finds, and removes all other files.
 fn run_program(f: &VolumeFs, key: &str) {
     let mut files = read_folder(f);
-    let found = files.remove("current").and_then(|name| files.get(&name).cloned());
+    let found = files
+        .remove("current")
+        .and_then(|name| files.get(&name).cloned());
     let mut steps = Vec::from_iter(files.keys().map(|name| format!("v/{name}")));
     steps.push(format!("v/{key}={} {key}", found.unwrap_or_default()));
     steps.push(format!("v/current={key}"));
@@ -61,7 +75,12 @@ fn run_program(f: &VolumeFs, key: &str) {
 
 fn run_seed(seed: u64) {
     let rng = &mut SeededRng::new(seed);
-    let cell = StoreTestCell::new(NODES, &[".gitattributes=v store", "v/current=start", "v/start=start"]);
+    let cell = StoreTestCell::new(
+        NODES,
+        &[".gitattributes=v store", "v/current=start", "v/start=start"],
+    );
+    let runs_on_mixtures = seed % 2 == 1;
+    let read_states = |node| read_states(node, runs_on_mixtures);
     let mut written = StoreKeys::new();
     let mut given_up = StoreKeys::new();
     for step in 0..STEPS {
@@ -69,7 +88,7 @@ fn run_seed(seed: u64) {
         let node = &cell.nodes[number];
         let is_listed = !list_conflicts(node).is_empty();
         match rng.below(10_u8) {
-            0 | 1 => {
+            0 | 1 if runs_on_mixtures || !is_listed => {
                 eprintln!("node {number} writes key-{step}");
                 let key = format!("key-{step}");
                 run_program(node, &key);
@@ -78,11 +97,17 @@ fn run_seed(seed: u64) {
             2 | 3 => change(node, &[&format!("unrelated-{step}=")]),
             4 if is_listed => {
                 let mut states = read_states(node);
-                let chosen = rng.below(states.len());
+                let sound = Vec::from_iter((0..states.len()).filter(|at| states[*at].is_some()));
+                let chosen = sound[rng.below(sound.len())];
                 eprintln!("node {number} takes {chosen} of {states:?}");
                 settle(node, Some(chosen));
-                let kept = states.swap_remove(chosen);
-                given_up.extend(states.into_iter().flatten().filter(|key| !kept.contains(key)));
+                let kept = states.swap_remove(chosen).unwrap();
+                given_up.extend(
+                    states
+                        .into_iter()
+                        .flatten()
+                        .filter(|key| !kept.contains(key)),
+                );
                 assert_eq!(read_states(node), [kept]);
             }
             _ => {
@@ -97,7 +122,11 @@ fn run_seed(seed: u64) {
     cell.meet();
     cell.listed();
     let found = StoreKeys::from_iter(read_states(&cell.nodes[0]).into_iter().flatten());
-    let lost = Vec::from_iter(written.difference(&found).filter(|key| !given_up.contains(*key)));
+    let lost = Vec::from_iter(
+        written
+            .difference(&found)
+            .filter(|key| !given_up.contains(*key)),
+    );
     assert!(lost.is_empty(), "{lost:?}");
 }
 

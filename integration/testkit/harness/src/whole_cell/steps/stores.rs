@@ -19,21 +19,29 @@ fn list_sides(cell: &Cell, node: Node) -> StepResult<Option<Vec<String>>> {
     reply.accept()?;
     let listed = reply.json();
     let mut conflicts = items(&listed["conflicts"]).iter();
-    let is_inside = |conflict: &&Value| conflict["path"].as_str().is_some_and(|path| path.starts_with(STORE));
+    let is_inside = |conflict: &&Value| {
+        conflict["path"]
+            .as_str()
+            .is_some_and(|path| path.starts_with(STORE))
+    };
     let Some(conflict) = conflicts.find(is_inside) else {
         return Ok(None);
     };
     if conflict["path"] != STORE {
         return violate("a file of a store is listed alone", listed.to_string());
     }
-    let paths = items(&conflict["copies"]).iter().filter_map(|side| side["path"].as_str());
+    let paths = items(&conflict["copies"])
+        .iter()
+        .filter_map(|side| side["path"].as_str());
     Ok(Some(paths.map(str::to_owned).collect()))
 }
 
 /// Returns the name of the manifest of the store at `top`, if that store has its `CURRENT`.
 fn read_current(cell: &Cell, node: Node, top: &str) -> Option<String> {
     let reply = cell.folder(node).read(&format!("{top}/CURRENT"), PATIENCE);
-    reply.is_ok().then(|| String::from_utf8_lossy(&reply.stdout).into_owned())
+    reply
+        .is_ok()
+        .then(|| String::from_utf8_lossy(&reply.stdout).into_owned())
 }
 
 /// Runs the program, unless its store is unsettled.
@@ -45,9 +53,15 @@ pub(super) fn run_program(cell: &mut Cell, step: &Step) -> StepResult {
 
     let folder = cell.folder(node);
     let temporary = format!("{STORE}/000001.dbtmp");
-    folder.write_durably(&format!("{STORE}/{manifest}"), manifest.as_bytes()).map_err(refuse)?;
-    folder.write_durably(&temporary, manifest.as_bytes()).map_err(refuse)?;
-    folder.rename(&temporary, &format!("{STORE}/CURRENT")).map_err(refuse)?;
+    folder
+        .write_durably(&format!("{STORE}/{manifest}"), manifest.as_bytes())
+        .map_err(refuse)?;
+    folder
+        .write_durably(&temporary, manifest.as_bytes())
+        .map_err(refuse)?;
+    folder
+        .rename(&temporary, &format!("{STORE}/CURRENT"))
+        .map_err(refuse)?;
     let previous = previous.map(|name| format!("{STORE}/{name}"));
     if let Some(previous) = previous.filter(|path| folder.exists(path)) {
         folder.remove(&previous).map_err(refuse)?;
@@ -64,8 +78,12 @@ pub(super) fn take_side(cell: &mut Cell, step: &Step) -> StepResult {
     cell.run(node, &take).accept()?;
 
     let [wanted, shown] = [&sides[0], STORE].map(|top| read_current(cell, node, top));
-    if cell.reachable_from(node) == [node] && (shown != wanted || list_sides(cell, node)?.is_some()) {
-        return violate("a settled store is not the chosen side", format!("n{node}: {shown:?}, not {wanted:?}"));
+    if cell.reachable_from(node) == [node] && (shown != wanted || list_sides(cell, node)?.is_some())
+    {
+        return violate(
+            "a settled store is not the chosen side",
+            format!("n{node}: {shown:?}, not {wanted:?}"),
+        );
     }
     Ok(())
 }
@@ -81,13 +99,21 @@ pub fn check_store(cell: &Cell) -> StepResult {
         for node in members.iter().copied() {
             let sides = list_sides(cell, node)?;
             if sides != expected {
-                return violate("the nodes list different sides of a store", format!("{sides:?}, {expected:?}"));
+                return violate(
+                    "the nodes list different sides of a store",
+                    format!("{sides:?}, {expected:?}"),
+                );
             }
             for top in sides.unwrap_or_else(|| vec![STORE.to_owned()]) {
                 let folder = cell.folder(node);
                 let manifest = read_current(cell, node, &top);
-                if !folder.exists(&top) || manifest.is_some_and(|name| !folder.exists(&format!("{top}/{name}"))) {
-                    return violate("a store or one of its sides is not sound", format!("n{node}: {top}"));
+                if !folder.exists(&top)
+                    || manifest.is_some_and(|name| !folder.exists(&format!("{top}/{name}")))
+                {
+                    return violate(
+                        "a store or one of its sides is not sound",
+                        format!("n{node}: {top}"),
+                    );
                 }
             }
         }
