@@ -27,5 +27,5 @@ mod scope;
 pub(crate) mod separation;
 pub(crate) mod settle;
 pub(crate) mod show;
-mod stores;
+pub mod stores;
 pub(crate) mod worker;

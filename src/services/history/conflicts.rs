@@ -90,7 +90,7 @@ impl HistoryService {
         let hits: Vec<_> = all
             .iter()
             .chain(&mixed)
-            .filter(|c| below(&c.path))
+            .filter(|c| below(&c.path) || c.store.is_some() && what.below.starts_with(&c.path))
             .collect();
         let skip = usize::try_from(what.skip).unwrap_or(usize::MAX);
         let names = self.members.names();

@@ -16,6 +16,7 @@ use cellfs_model::merge::stores::formats::MemberPart;
 use cellfs_model::merge::stores::note::{StoreSide, UnsettledStore};
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::ObjectStore;
+use cellfs_volume::committing::stores::{await_closed_store, find_open_member};
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::removal::unfinished::require_at_rest;
 use cellfs_volume::{ChangeRequest, Volume};
@@ -127,7 +128,7 @@ fn find_loss(volume: &Volume, kind: FileKind, blob: Oid) -> Option<SkipReason> {
 }
 
 fn require_closed(volume: &Volume, place: &StorePlace) -> CommandResult<()> {
-    if let Some(open) = volume.find_open_member(place)? {
+    if let Some(open) = find_open_member(volume, place)? {
         let what = format!("a program has {open} open, so nothing was changed");
         return Err(CommandError::failed(what).hint("end that program, and try again"));
     }
@@ -218,7 +219,7 @@ impl HistoryService {
             ChosenState::Side(side) => Some(side),
             ChosenState::SingleFile => return Ok(None),
         };
-        volume.await_closed_store(&place)?;
+        await_closed_store(volume, &place)?;
         require_closed(volume, &place)?;
         volume.flush_for_command(&place.directory())?;
 

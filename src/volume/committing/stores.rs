@@ -34,19 +34,18 @@ pub(super) struct StoreInUse {
     uncommitted: Vec<VolumePath>,
 }
 
-impl Volume {
     /// Lists the stores that differ between two views, and that a program is writing.
     pub(super) fn find_stores_in_use(
-        &self,
+        volume: &Volume,
         old: &View,
         new: &View,
     ) -> VolumeResult<Vec<StoreInUse>> {
-        if self.lock().written_inodes().next().is_none() {
+        if volume.lock().written_inodes().next().is_none() {
             return Ok(Vec::new());
         }
         let both = LayeredStore::new(old.stage.clone(), new.stage.clone());
         let mut in_use = Vec::new();
-        for identity in find_changed(self.store.source_of(&both), &old.state, &new.state)? {
+        for identity in find_changed(volume.store.source_of(&both), &old.state, &new.state)? {
             let Some(place) = identity.place() else {
                 continue;
             };
@@ -57,7 +56,7 @@ impl Volume {
                 uncommitted: Vec::new(),
             };
 
-            let table = self.lock();
+            let table = volume.lock();
             let inodes = table
                 .written_inodes()
                 .filter_map(|ino| table.inodes.get(&ino));
@@ -75,8 +74,8 @@ impl Volume {
     }
 
     /// Makes the next commit that changes one of `stores` list it as unsettled.
-    pub(super) fn note_overtaken(&self, stores: Vec<StoreInUse>) {
-        let mut table = self.lock();
+    pub(super) fn note_overtaken(volume: &Volume, stores: Vec<StoreInUse>) {
+        let mut table = volume.lock();
         for StoreInUse { store, files, .. } in stores {
             table.store_writers.note_overtaken(store, files);
         }
@@ -86,8 +85,8 @@ impl Volume {
     ///
     /// # Errors
     /// Fails if the view cannot be read.
-    pub fn find_open_member(&self, place: &StorePlace) -> VolumeResult<Option<VolumePath>> {
-        let table = self.lock();
+    pub fn find_open_member(volume: &Volume, place: &StorePlace) -> VolumeResult<Option<VolumePath>> {
+        let table = volume.lock();
         let open = table.inodes.values().filter(|inode| inode.opens > 0);
         for inode in open.filter(|inode| inode.kind.has_bytes()) {
             let mut paths = table.list_paths(inode)?.into_iter();
@@ -101,15 +100,14 @@ impl Volume {
     /// Gives a program that has just ended the time to be seen closing a store.
     ///
     /// # Errors
-    /// See [`Self::find_open_member`].
-    pub fn await_closed_store(&self, place: &StorePlace) -> VolumeResult<()> {
+    /// See [`find_open_member`].
+    pub fn await_closed_store(volume: &Volume, place: &StorePlace) -> VolumeResult<()> {
         let deadline = Instant::now() + CLOSE_REPORTED_WITHIN;
-        while self.find_open_member(place)?.is_some() && Instant::now() < deadline {
+        while find_open_member(volume, place)?.is_some() && Instant::now() < deadline {
             std::thread::sleep(CLOSE_POLL_INTERVAL);
         }
         Ok(())
     }
-}
 
 impl VolumeWorker<'_> {
     /// Commits the writes to `stores`, so that they belong to this node's side. Returns whether there were any.

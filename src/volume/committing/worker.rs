@@ -22,6 +22,7 @@ use super::mode::CommitMode;
 use super::plan::CommitPurpose;
 use super::prehash::PrehashThread;
 use super::show::{NextView, ViewChange};
+use super::stores::{find_stores_in_use, note_overtaken};
 use crate::error::VolumeError;
 use crate::history::chain::{self, JournalCoverage, PreparedCommit};
 use crate::history::derive;
@@ -325,7 +326,7 @@ impl VolumeWorker<'_> {
         let volume = self.volume;
         let base = volume.view();
         if let Some(adopted) = volume.remover.admit_heads(self, ids)? {
-            volume.note_overtaken(volume.find_stores_in_use(&adopted.base, &volume.view())?);
+            note_overtaken(volume, find_stores_in_use(volume, &adopted.base, &volume.view())?);
             let merge = UncorrectedMerge::of_heads(adopted.base, adopted.heads, self.volume.view());
             let correction = self.correct_merge(merge);
             return correction.map_or(Ok(()), |correction| self.show_commit(correction));
@@ -336,12 +337,12 @@ impl VolumeWorker<'_> {
         else {
             return Ok(());
         };
-        let stores = volume.find_stores_in_use(&base, &view)?;
+        let stores = find_stores_in_use(volume, &base, &view)?;
         if may_commit_stores && self.commit_stores(&stores) {
             return self.merge_committed(ids, false);
         }
         chain::log_admission(&context, ids)?;
-        volume.note_overtaken(stores);
+        note_overtaken(volume, stores);
         self.admitted.get_or_insert_with(Instant::now);
         self.set_aside_if_replaced(&view);
         let merge = UncorrectedMerge::of_heads(base, view.heads.clone(), view.clone());

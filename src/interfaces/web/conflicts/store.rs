@@ -3,9 +3,8 @@
 //! Invariant: only the owner sees the sides and settles the store, because the sides are states of the past.
 
 use cellfs_base::readable::format_bytes;
-use cellfs_model::history::stores::StoreDetails;
 use cellfs_services::history::commands::{RequestedResolution, ResolveCommand};
-use cellfs_services::volumes::reports::ConflictReport;
+use cellfs_services::volumes::reports::{ConflictReport, StoreDetails};
 use hyper::StatusCode;
 use maud::{Markup, html};
 

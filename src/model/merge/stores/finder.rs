@@ -12,6 +12,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_storage::git::objects::{ObjectError, ObjectKind};
 
+use super::contents::StoreContents;
 use super::formats::{
     ATTRIBUTE, DECLARED_DIRECTORY, DECLARED_FILE, DirectoryMarker, FORMATS, FileMarker, MemberPart,
     StoreFormat, StoreShape, matches, matches_any,
@@ -128,6 +129,7 @@ pub struct StoreFinder<'a> {
     /// Whether a directory, named by its first id, has the markers of a format.
     verdicts: HashMap<(FileId, &'static str), bool>,
     paths: HashMap<FileId, Option<VolumePath>>,
+    has_several_files: HashMap<VolumePath, bool>,
 }
 
 impl std::fmt::Debug for StoreFinder<'_> {
@@ -146,6 +148,7 @@ impl<'a> StoreFinder<'a> {
             flags: HashMap::new(),
             verdicts: HashMap::new(),
             paths: HashMap::new(),
+ has_several_files: HashMap::new(),
         }
     }
 
@@ -163,6 +166,27 @@ impl<'a> StoreFinder<'a> {
             Some(store) => Ok(Some(store)),
             None => self.file_store(&dir, &name),
         }
+    }
+
+    /// Returns whether a file is data of a store that has further data, which another version of the file would not match.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn needs_matching_files(&mut self, id: FileId) -> RecordResult<bool> {
+        let Some(path) = self.at.path_of(id)? else {
+            return Ok(false);
+        };
+        let store = self.store_of(&path)?;
+        let Some(store) = store.filter(|store| store.part_of(&path) == Some(MemberPart::Data)) else {
+            return Ok(false);
+        };
+        if let Some(known) = self.has_several_files.get(&store.path) {
+            return Ok(*known);
+        }
+        let contents = StoreContents::read(self.at, &store)?;
+        let has_several = contents.data().any(|member| Some(&member.key[..]) != store.key_of(&path));
+        self.has_several_files.insert(store.path, has_several);
+        Ok(has_several)
     }
 
     /// Returns the path of a name in a directory, if the state shows the directory.

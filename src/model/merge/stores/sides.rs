@@ -1,7 +1,5 @@
 //! Chooses the sides of one store among the states that heads and notes offer.
 
-use std::collections::HashSet;
-
 use cellfs_base::id::BranchId;
 use cellfs_base::stamp::Dot;
 
@@ -12,6 +10,7 @@ use crate::merge::intent::IntentContext;
 use crate::merge::view::dot_of;
 use crate::record::commit::{self, RecordCommit, has_seen};
 use crate::record::draft::DotResolver;
+use crate::record::model::FileKind;
 use crate::record::{RecordResult, RecordStore, git_commit};
 
 /// A state of a store that may be a side.
@@ -131,26 +130,21 @@ impl SideCandidate {
         let is_news = |dot: Dot| {
             side.overtaken_in.is_some() || others.iter().any(|other| !other.has_seen(dot))
         };
-        let mut written = Vec::new();
-        for member in state.contents.data() {
-            let news = member.dots().filter(|(_, dot)| is_news(*dot));
-            written.extend(news.map(|(_, dot)| dot));
+        let written = state.contents.data().filter_map(|member| {
+            let dot = member.dots().map(|(_, dot)| dot).find(|dot| is_news(*dot))?;
+            // The time of a directory is that of its last change, by any node.
+            Some((member.entry.kind != FileKind::Dir, member.entry.mtime, dot))
+        });
+        let mut author = commit::decode(src.objs, &side.commit)?;
+        if let Some((_, _, dot)) = written.max()
+            && let Some(id) = dots.record_commit(dot)?
+        {
+            // After a cut, the search can end at another node's commit.
+            let found = commit::decode(src.objs, &id)?;
+            if found.head.stamp.branch == dot.branch {
+                author = found;
+            }
         }
-
-        // The last commit of each branch is enough, and a store has few writers.
-        written.sort_unstable_by_key(|dot| std::cmp::Reverse(dot.seq));
-        let mut branches = HashSet::new();
-        written.retain(|dot| branches.insert(dot.branch));
-        let mut authors = Vec::new();
-        for dot in written {
-            let found = dots.record_commit(dot)?;
-            let found = found.map(|id| commit::decode(src.objs, &id)).transpose()?;
-            authors.extend(found.filter(|commit| commit.head.stamp.dot() == dot));
-        }
-        let author = match authors.into_iter().max_by_key(|commit| commit.head.stamp) {
-            Some(author) => author,
-            None => commit::decode(src.objs, &side.commit)?,
-        };
 
         side.node = author.head.node;
         side.changed = author.head.stamp;
@@ -176,7 +170,9 @@ pub(super) fn keep_latest(mut candidates: Vec<SideCandidate>) -> Vec<SideCandida
         let mut others = candidates.iter().filter(|other| !own.is_same_state(other));
         // Nobody has chosen a mixture, so it replaces no whole state.
         others.any(|other| {
-            (own.side.is_mixture || !other.side.is_mixture) && own.is_known_to(other) && !other.is_known_to(own)
+            (own.side.is_mixture || !other.side.is_mixture)
+                && own.is_known_to(other)
+                && !other.is_known_to(own)
         })
     };
     let mut latest: Vec<SideCandidate> = Vec::new();

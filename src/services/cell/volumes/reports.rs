@@ -6,7 +6,7 @@ use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::history::repositories::RepositoryCommands;
-use cellfs_model::history::stores::StoreDetails;
+pub use cellfs_model::history::stores::StoreDetails;
 use serde::{Deserialize, Serialize};
 
 /// A mounted folder.

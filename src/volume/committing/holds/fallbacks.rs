@@ -14,13 +14,14 @@ use cellfs_base::sync::lock;
 use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::merge::databases::database_name;
 use cellfs_model::merge::forms::differ_only_in_form;
+use cellfs_model::merge::stores::finder::StoreFinder;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{DerivedParts, FileKind, FileVersion, LwwRegister, Record};
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::FolderHolds;
 use super::groups::GroupLookup;
-use super::plan::{NewPurges, OrderedFiles};
+use super::plan::{NewPurges, OrderedFiles, intent_context};
 use super::{ContentOutlook, is_complete};
 use crate::VolumeResult;
 use crate::history::view::View;
@@ -263,13 +264,14 @@ pub(super) fn offered_records(
 ) -> VolumeResult<HeldRecords> {
     let mut records = HeldRecords::new();
     let mut ordered = OrderedFiles::new(owner, target, directories)?;
+    let mut stores = StoreFinder::new(intent_context(owner, target));
     let mut lookup = GroupLookup::new(owner, target);
     for (id, fallback) in holds.fallbacks.clone().iter() {
         let Some(offered) = &fallback.offered else {
             continue;
         };
         let record = target.state.record(owner.store.source(target), *id)?;
-        if ordered.contains(record.as_ref())? || lookup.is_essential(*id)? {
+        if ordered.contains(record.as_ref())? || lookup.is_essential(*id)? || stores.needs_matching_files(*id)? {
             Arc::make_mut(&mut holds.fallbacks).remove(id);
         } else {
             records.insert(*id, record.map(|record| stand_in(record, offered)));

@@ -187,6 +187,26 @@ impl Drop for DesktopAndLaptop {
     }
 }
 
+#[test]
+fn one_of_several_files_of_a_store_does_not_fall_back() {
+    let paths = ["store/table", "alone.duckdb"];
+    let first = large(1);
+    let pair = DesktopAndLaptop::sharing(&[
+        (".gitattributes", b"store store"),
+        ("store/index", b"first"),
+        (paths[0], &first),
+        (paths[1], &first),
+    ]);
+    save(&pair.desktop, "store/index", b"second");
+    for path in paths {
+        save(&pair.desktop, path, &large(2));
+    }
+    pair.send_commits();
+    pair.cut_link();
+    assert_eq!(paths.map(|path| pair.shows(path)), [FoundFile::Unreadable, with(&first)]);
+    assert_eq!(pair.converge()["/store/table"], large(2));
+}
+
 /// Returns a pair whose laptop has version 1 of `talk`, and only the name of version 2.
 fn half_arrived_talk() -> DesktopAndLaptop {
     let pair = DesktopAndLaptop::sharing(&[("talk", &large(1))]);

@@ -37,8 +37,15 @@ fn read_folder(f: &VolumeFs) -> BTreeMap<String, String> {
 /// Returns the keys of each side, or of the store if it has no entry. Only a side that is a mixture may be unsound.
 fn read_states(f: &VolumeFs, allows_mixtures: bool) -> Vec<Option<StoreKeys>> {
     let history = history_of(f);
-    let stores = history.unsettled_stores(&history_tip(&f.volume().view())).unwrap();
-    assert_eq!(list_conflicts(f).len(), stores.len(), "{:?}", describe_conflicts(f));
+    let stores = history
+        .unsettled_stores(&history_tip(&f.volume().view()))
+        .unwrap();
+    assert_eq!(
+        list_conflicts(f).len(),
+        stores.len(),
+        "{:?}",
+        describe_conflicts(f)
+    );
     let Some(store) = stores.first() else {
         let keys = parse_store(&read_folder(f));
         assert!(keys.is_some(), "{:?}", read_folder(f));
@@ -47,14 +54,26 @@ fn read_states(f: &VolumeFs, allows_mixtures: bool) -> Vec<Option<StoreKeys>> {
 
     let mut states = Vec::new();
     for side in &store.sides {
-        let contents = history.side_contents(side, store.identity.widest_format()).unwrap();
+        let contents = history
+            .side_contents(side, store.identity.widest_format())
+            .unwrap();
         let files = contents.unwrap().0.into_iter().map(|member| {
-            let bytes = f.volume().repo().get(&member.entry.blob, ObjectKind::Blob).unwrap();
-            (member.entry.name.to_string(), String::from_utf8_lossy(&bytes).into_owned())
+            let bytes = f
+                .volume()
+                .repo()
+                .get(&member.entry.blob, ObjectKind::Blob)
+                .unwrap();
+            (
+                member.entry.name.to_string(),
+                String::from_utf8_lossy(&bytes).into_owned(),
+            )
         });
         let files = files.collect();
         let keys = parse_store(&files);
-        assert!(keys.is_some() || allows_mixtures && side.is_mixture, "{files:?} in {store:?}");
+        assert!(
+            keys.is_some() || allows_mixtures && side.is_mixture,
+            "{files:?} in {store:?}"
+        );
         states.push(keys);
     }
     assert!(states.iter().any(Option::is_some), "{store:?}");
@@ -102,13 +121,9 @@ fn run_seed(seed: u64) {
                 eprintln!("node {number} takes {chosen} of {states:?}");
                 settle(node, Some(chosen));
                 let kept = states.swap_remove(chosen).unwrap();
-                given_up.extend(
-                    states
-                        .into_iter()
-                        .flatten()
-                        .filter(|key| !kept.contains(key)),
-                );
-                assert_eq!(read_states(node), [kept]);
+                let others = states.into_iter().flatten().flatten();
+                given_up.extend(others.filter(|key| !kept.contains(key)));
+                assert_eq!(read_states(node), [Some(kept)]);
             }
             _ => {
                 let other = rng.below(cell.nodes.len());
@@ -121,7 +136,7 @@ fn run_seed(seed: u64) {
 
     cell.meet();
     cell.listed();
-    let found = StoreKeys::from_iter(read_states(&cell.nodes[0]).into_iter().flatten());
+    let found = StoreKeys::from_iter(read_states(&cell.nodes[0]).into_iter().flatten().flatten());
     let lost = Vec::from_iter(
         written
             .difference(&found)
