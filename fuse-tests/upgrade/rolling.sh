@@ -1,7 +1,7 @@
 #!/bin/bash
 # Upgrades a cell with open conflicts node by node while all nodes write, and checks the result. Then
 # checks that the older program is refused. Needs root, jq and two programs.
-# usage: rolling.sh CELLFS-0.2.0 CELLFS
+# usage: rolling.sh OLD-CELLFS CELLFS, where the older program is release 0.2.0 or 0.3.0
 set -eu
 cd "$(dirname "$0")/../.."
 # shellcheck source=packaging/common.sh
@@ -14,6 +14,7 @@ cd "$caller_directory"
 ip link set lo up
 old=$(realpath "$1")
 new=$(realpath "$2")
+latest_rules=$("$new" version --json | jq .disk.merge)
 top=$(mktemp -d)
 cd "$top"
 writers=()
@@ -44,13 +45,15 @@ names() {
   local status
   status=$(on "$new" "$1" status --json) && [ "$(too_old <<<"$status")" = "$2" ]
 }
-has_switched() { [ "$(git -C "s$1/volumes/cell/git" show "$(on "$new" "$1" status --json | jq -r '.volumes[0].heads[0].id'):head" 2>/dev/null | od -An -tu1 -N1)" -eq 3 ] 2>/dev/null; }
+has_switched() { [ "$(git -C "s$1/volumes/cell/git" show "$(on "$new" "$1" status --json | jq -r '.volumes[0].heads[0].id'):head" 2>/dev/null | od -An -tu1 -N1)" -eq "$latest_rules" ] 2>/dev/null; }
 describe() { (cd "f$1/kept" && stat -c '%n %y %a' -- * && sha256sum -- *); }
 save() {
   printf '// options\n{\n"a": %s,\n"m": 0,\n"b": %s\n}\n' "$3" "$4" >"f$1/$2/comment.json"
   printf '%s\n' "$3" m "$4" >"f$1/$2/text"
   echo "$3$4" >"f$1/$2/word"
+  echo "MANIFEST-$3$4" | tee "f$1/$2/MANIFEST-$3$4" >"f$1/$2/CURRENT"
 }
+list_stores() { on "$new" "$1" conflicts --json | jq -r '.conflicts[] | select(.store) | .path'; }
 diverge() {
   mkdir "f1/$2"
   save 1 "$2" 0 0
@@ -75,7 +78,7 @@ diverge "$old" kept
 before=$(describe 1)
 view=$(on "$old" 1 status --json | jq -r '.volumes[0].view')
 git clone -q "$(on "$old" 1 url | tail -n 1)" clone
-[ "$(grep -c conflict- <<<"$before")" = 4 ] || fail "the old cell has other conflicts: $before"
+grep -q "word.conflict-" <<<"$before" || fail "the old cell has no conflict: $before"
 for n in 1 2 3; do
   (for ((i = 1; ; i++)); do
     [ ! -e stop ] || break
@@ -110,6 +113,7 @@ for n in 1 2 3; do
   soon names $n ''
   soon diff -r -x .cellfs f1 "f$n"
   [ "$(describe $n)" = "$before" ] || fail "the switch has changed files on n$n: $(describe $n)"
+  [ -z "$(list_stores $n)" ] || fail "a meeting from before the switch has an entry on n$n"
   seq "$(cat "count$n")" | cmp - "f1/log$n" || fail "writes of n$n are lost"
   report=$(git -C "s$n/volumes/cell/git" fsck --strict --no-dangling 2>&1) || fail "$report"
 done
@@ -117,6 +121,7 @@ git -C clone pull -q --ff-only
 git -C s1/volumes/cell/git cat-file -e "$view"
 diverge "$new" later
 [ "$(find f1/later -name 'comment*' | wc -l)" = 1 ] || fail 'the new rules do not apply'
+[ "$(list_stores 3)" = later ] || fail 'a meeting after the switch has no entry'
 
 refuses 'too old' on "$old" 1 node restart
 refuses 'same release' up "$old" 4 --join "$(on "$new" 1 invite)"

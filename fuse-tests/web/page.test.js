@@ -106,6 +106,26 @@ test("one click resolves a conflict", async () => {
   assert.equal(await card.count(), 0);
 });
 
+test("one click gives a store the whole state of one node", async () => {
+  fs.mkdirSync(at("laptop", "profile"));
+  fs.writeFileSync(at("laptop", "profile/CURRENT"), "MANIFEST-1");
+  await untilFile("desktop", "profile/CURRENT", "MANIFEST-1");
+  cli("laptop", "pause");
+  fs.writeFileSync(at("laptop", "profile/000002.log"), "laptop");
+  fs.writeFileSync(at("desktop", "profile/000003.log"), "desktop");
+  await untilFile("server", "profile/000003.log", "desktop");
+  cli("laptop", "resume");
+  await sees("Do not use it until it is settled");
+  await inspect(page, "conflicts-store");
+  const card = page.locator("section", { hasText: "Do not use it" });
+  const action = (await card.locator("form").first().getAttribute("action")) ?? "";
+  assert.equal(await post(page, `${action}&seen=outdated`), 409);
+  await follow(card.getByRole("button", { name: "from desktop" }));
+  assert.deepEqual(fs.readdirSync(at("laptop", "profile")).sort(), ["000003.log", "CURRENT"]);
+  assert.equal(await card.count(), 0);
+  fs.rmSync(at("laptop", "profile"), { recursive: true });
+});
+
 test("the start of a large text is shown", async () => {
   fs.writeFileSync(at("laptop", "long.log"), `first line\n${"ä".repeat(3 << 20)}`);
   await go(page, "files");

@@ -34,80 +34,80 @@ pub(super) struct StoreInUse {
     uncommitted: Vec<VolumePath>,
 }
 
-    /// Lists the stores that differ between two views, and that a program is writing.
-    pub(super) fn find_stores_in_use(
-        volume: &Volume,
-        old: &View,
-        new: &View,
-    ) -> VolumeResult<Vec<StoreInUse>> {
-        if volume.lock().written_inodes().next().is_none() {
-            return Ok(Vec::new());
-        }
-        let both = LayeredStore::new(old.stage.clone(), new.stage.clone());
-        let mut in_use = Vec::new();
-        for identity in find_changed(volume.store.source_of(&both), &old.state, &new.state)? {
-            let Some(place) = identity.place() else {
-                continue;
-            };
-            let heads = old.head_ids();
-            let mut used = StoreInUse {
-                store: OvertakenStore { identity, heads },
-                files: HashSet::new(),
-                uncommitted: Vec::new(),
-            };
-
-            let table = volume.lock();
-            let inodes = table
-                .written_inodes()
-                .filter_map(|ino| table.inodes.get(&ino));
-            for inode in inodes.filter(|inode| inode.lease.is_none()) {
-                let mut paths = table.list_paths(inode)?;
-                paths.retain(|path| place.part_of(path) == Some(MemberPart::Data));
-                used.files.extend(paths.first().map(|_| inode.ino));
-                if table.is_dirty(inode.ino) {
-                    used.uncommitted.extend(paths);
-                }
-            }
-            in_use.extend(Some(used).filter(|used| !used.files.is_empty()));
-        }
-        Ok(in_use)
+/// Lists the stores that differ between two views, and that a program is writing.
+pub(super) fn find_stores_in_use(
+    volume: &Volume,
+    old: &View,
+    new: &View,
+) -> VolumeResult<Vec<StoreInUse>> {
+    if volume.lock().written_inodes().next().is_none() {
+        return Ok(Vec::new());
     }
+    let both = LayeredStore::new(old.stage.clone(), new.stage.clone());
+    let mut in_use = Vec::new();
+    for identity in find_changed(volume.store.source_of(&both), &old.state, &new.state)? {
+        let Some(place) = identity.place() else {
+            continue;
+        };
+        let heads = old.head_ids();
+        let mut used = StoreInUse {
+            store: OvertakenStore { identity, heads },
+            files: HashSet::new(),
+            uncommitted: Vec::new(),
+        };
 
-    /// Makes the next commit that changes one of `stores` list it as unsettled.
-    pub(super) fn note_overtaken(volume: &Volume, stores: Vec<StoreInUse>) {
-        let mut table = volume.lock();
-        for StoreInUse { store, files, .. } in stores {
-            table.store_writers.note_overtaken(store, files);
-        }
-    }
-
-    /// Returns a member of a store that a program has open.
-    ///
-    /// # Errors
-    /// Fails if the view cannot be read.
-    pub fn find_open_member(volume: &Volume, place: &StorePlace) -> VolumeResult<Option<VolumePath>> {
         let table = volume.lock();
-        let open = table.inodes.values().filter(|inode| inode.opens > 0);
-        for inode in open.filter(|inode| inode.kind.has_bytes()) {
-            let mut paths = table.list_paths(inode)?.into_iter();
-            if let Some(path) = paths.find(|path| place.part_of(path).is_some()) {
-                return Ok(Some(path));
+        let inodes = table
+            .written_inodes()
+            .filter_map(|ino| table.inodes.get(&ino));
+        for inode in inodes.filter(|inode| inode.lease.is_none()) {
+            let mut paths = table.list_paths(inode)?;
+            paths.retain(|path| place.part_of(path) == Some(MemberPart::Data));
+            used.files.extend(paths.first().map(|_| inode.ino));
+            if table.is_dirty(inode.ino) {
+                used.uncommitted.extend(paths);
             }
         }
-        Ok(None)
+        in_use.extend(Some(used).filter(|used| !used.files.is_empty()));
     }
+    Ok(in_use)
+}
 
-    /// Gives a program that has just ended the time to be seen closing a store.
-    ///
-    /// # Errors
-    /// See [`find_open_member`].
-    pub fn await_closed_store(volume: &Volume, place: &StorePlace) -> VolumeResult<()> {
-        let deadline = Instant::now() + CLOSE_REPORTED_WITHIN;
-        while find_open_member(volume, place)?.is_some() && Instant::now() < deadline {
-            std::thread::sleep(CLOSE_POLL_INTERVAL);
-        }
-        Ok(())
+/// Makes the next commit that changes one of `stores` list it as unsettled.
+pub(super) fn note_overtaken(volume: &Volume, stores: Vec<StoreInUse>) {
+    let mut table = volume.lock();
+    for StoreInUse { store, files, .. } in stores {
+        table.store_writers.note_overtaken(store, files);
     }
+}
+
+/// Returns a member of a store that a program has open.
+///
+/// # Errors
+/// Fails if the view cannot be read.
+pub fn find_open_member(volume: &Volume, place: &StorePlace) -> VolumeResult<Option<VolumePath>> {
+    let table = volume.lock();
+    let open = table.inodes.values().filter(|inode| inode.opens > 0);
+    for inode in open.filter(|inode| inode.kind.has_bytes()) {
+        let mut paths = table.list_paths(inode)?.into_iter();
+        if let Some(path) = paths.find(|path| place.part_of(path).is_some()) {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
+}
+
+/// Gives a program that has just ended the time to be seen closing a store.
+///
+/// # Errors
+/// See [`find_open_member`].
+pub fn await_closed_store(volume: &Volume, place: &StorePlace) -> VolumeResult<()> {
+    let deadline = Instant::now() + CLOSE_REPORTED_WITHIN;
+    while find_open_member(volume, place)?.is_some() && Instant::now() < deadline {
+        std::thread::sleep(CLOSE_POLL_INTERVAL);
+    }
+    Ok(())
+}
 
 impl VolumeWorker<'_> {
     /// Commits the writes to `stores`, so that they belong to this node's side. Returns whether there were any.

@@ -326,7 +326,10 @@ impl VolumeWorker<'_> {
         let volume = self.volume;
         let base = volume.view();
         if let Some(adopted) = volume.remover.admit_heads(self, ids)? {
-            note_overtaken(volume, find_stores_in_use(volume, &adopted.base, &volume.view())?);
+            note_overtaken(
+                volume,
+                find_stores_in_use(volume, &adopted.base, &volume.view())?,
+            );
             let merge = UncorrectedMerge::of_heads(adopted.base, adopted.heads, self.volume.view());
             let correction = self.correct_merge(merge);
             return correction.map_or(Ok(()), |correction| self.show_commit(correction));

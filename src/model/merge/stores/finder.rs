@@ -148,7 +148,7 @@ impl<'a> StoreFinder<'a> {
             flags: HashMap::new(),
             verdicts: HashMap::new(),
             paths: HashMap::new(),
- has_several_files: HashMap::new(),
+            has_several_files: HashMap::new(),
         }
     }
 
@@ -177,14 +177,17 @@ impl<'a> StoreFinder<'a> {
             return Ok(false);
         };
         let store = self.store_of(&path)?;
-        let Some(store) = store.filter(|store| store.part_of(&path) == Some(MemberPart::Data)) else {
+        let Some(store) = store.filter(|store| store.part_of(&path) == Some(MemberPart::Data))
+        else {
             return Ok(false);
         };
         if let Some(known) = self.has_several_files.get(&store.path) {
             return Ok(*known);
         }
         let contents = StoreContents::read(self.at, &store)?;
-        let has_several = contents.data().any(|member| Some(&member.key[..]) != store.key_of(&path));
+        let has_several = contents
+            .data()
+            .any(|member| Some(&member.key[..]) != store.key_of(&path));
         self.has_several_files.insert(store.path, has_several);
         Ok(has_several)
     }

@@ -131,7 +131,10 @@ impl SideCandidate {
             side.overtaken_in.is_some() || others.iter().any(|other| !other.has_seen(dot))
         };
         let written = state.contents.data().filter_map(|member| {
-            let dot = member.dots().map(|(_, dot)| dot).find(|dot| is_news(*dot))?;
+            let dot = member
+                .dots()
+                .map(|(_, dot)| dot)
+                .find(|dot| is_news(*dot))?;
             // The time of a directory is that of its last change, by any node.
             Some((member.entry.kind != FileKind::Dir, member.entry.mtime, dot))
         });

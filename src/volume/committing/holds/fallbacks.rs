@@ -271,7 +271,10 @@ pub(super) fn offered_records(
             continue;
         };
         let record = target.state.record(owner.store.source(target), *id)?;
-        if ordered.contains(record.as_ref())? || lookup.is_essential(*id)? || stores.needs_matching_files(*id)? {
+        if ordered.contains(record.as_ref())?
+            || lookup.is_essential(*id)?
+            || stores.needs_matching_files(*id)?
+        {
             Arc::make_mut(&mut holds.fallbacks).remove(id);
         } else {
             records.insert(*id, record.map(|record| stand_in(record, offered)));

@@ -203,7 +203,10 @@ fn one_of_several_files_of_a_store_does_not_fall_back() {
     }
     pair.send_commits();
     pair.cut_link();
-    assert_eq!(paths.map(|path| pair.shows(path)), [FoundFile::Unreadable, with(&first)]);
+    assert_eq!(
+        paths.map(|path| pair.shows(path)),
+        [FoundFile::Unreadable, with(&first)]
+    );
     assert_eq!(pair.converge()["/store/table"], large(2));
 }
 
