@@ -21,7 +21,6 @@ use cellfs_storage::git::objects::{MemoryStore, ObjectError, ObjectKind, ObjectS
 use cellfs_storage::git::repo::{BareRepo, StoredHistory};
 use lru::LruCache;
 
-use crate::merge::stores::note::UnsettledStore;
 use crate::record::cache::TrieCache;
 use crate::record::commit;
 use crate::record::commit::RecordCommit;
@@ -134,7 +133,7 @@ struct HistoryCaches {
     /// The conflicts of the most recently queried state.
     conflicts: Mutex<Option<conflicts::CachedConflicts>>,
     /// The unsettled stores of the most recently queried heads.
-    stores: Mutex<Option<(Vec<Oid>, Arc<Vec<UnsettledStore>>)>>,
+    stores: Mutex<Option<stores::CachedStores>>,
     /// The files with the mark of an upload, in the most recently queried state.
     upload_marks: Mutex<
         Option<(

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cellfs_base::id::FileId;
+use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::SNAPSHOT_DIR_NAME;
 use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
@@ -29,6 +29,9 @@ use crate::record::removal::HistoryRemovals;
 
 /// The digits of a commit in the path of a side.
 const COMMIT_DIGITS: usize = 16;
+
+/// Heads with their unsettled stores.
+pub(super) type CachedStores = (Vec<Oid>, Arc<Vec<UnsettledStore>>);
 
 /// What a conflict of a store has beyond that of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

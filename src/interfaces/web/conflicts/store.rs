@@ -64,7 +64,7 @@ pub(super) fn render(
                 div.about { h3 { "The mixture " (badge("blue", "Shown now")) } }
                 div.grow { p { "Its files come from different nodes, so its program may fail or miss data." } }
                 @if may_write {
-                    form.actions method="post" action=(action.clone().with("take", conflict.path.as_bytes())) {
+                    form.actions method="post" action=(action.with("take", conflict.path.as_bytes())) {
                         button { "Keep the mixture" }
                     }
                 }
