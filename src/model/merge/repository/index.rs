@@ -51,7 +51,14 @@ impl StagedObject {
 
     /// Returns whether a commit would get the same from both entries.
     fn has_same_content(&self, other: &Self) -> bool {
-        let content = |it: &Self| (it.mode, it.id, it.stage(), it.is_intent_to_add());
+        let content = |entry: &Self| {
+            (
+                entry.mode,
+                entry.id,
+                entry.stage(),
+                entry.is_intent_to_add(),
+            )
+        };
         content(self) == content(other)
     }
 
