@@ -84,6 +84,11 @@ fn dots_of(entry: &VisibleEntry) -> impl Iterator<Item = Dot> {
     entry.versions.iter().map(|version| version.content)
 }
 
+/// Returns whether a sidecar is worth a copy of its database. A rollback journal has only earlier pages.
+fn may_hold_rows(sidecar: &VisibleEntry, suffix: &[u8]) -> bool {
+    suffix == WRITE_AHEAD_LOG && !sidecar.blob.is_empty_blob()
+}
+
 impl<'a, C: SeparationContext> PairingPlan<'a, C> {
     /// Starts an empty plan on a state.
     pub fn new(at: IntentContext<'a>, context: C) -> Self {
@@ -121,7 +126,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
                 .contains(&0))
     }
 
-    /// Returns false for a sidecar that SQLite can do without. Such a file is worth no copy of a database.
+    /// Returns false for a sidecar that SQLite can do without.
     fn holds_data(&self, sidecar: &VisibleEntry, suffix: &[u8]) -> RecordResult<bool> {
         if suffix == SHARED_MEMORY || sidecar.blob.is_empty_blob() {
             return Ok(false);
@@ -174,6 +179,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
                 // Without room for the suffix, the journal remains only in the history.
                 let to = EntryName::new([owner.as_bytes(), suffix].concat());
                 if let Some(to) = to.ok().filter(|name| !moved.contains(name))
+                    && databases.iter().any(|database| database.name == owner)
                     && self.holds_data(&sidecar, suffix)?
                 {
                     self.place(dirs, &to, &sidecar)?;
@@ -305,7 +311,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
             return Ok((at > 0).then(|| databases[at].name.clone()));
         }
         then.name = name_copy(&main.name, &then);
-        if !self.holds_data(sidecar, suffix)? {
+        if !may_hold_rows(sidecar, suffix) {
             return Ok(Some(then.name));
         }
         if self.at.src.objs.has(&then.blob)? {
@@ -324,7 +330,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
     ) -> RecordResult<EntryName> {
         let mut copy = databases[0].clone();
         copy.name = name_copy(&copy.name, sidecar);
-        if self.holds_data(sidecar, suffix)? {
+        if may_hold_rows(sidecar, suffix) {
             self.place(&copy.parents, &copy.name, &copy)?;
             databases.push(copy.clone());
         }

@@ -38,19 +38,23 @@ mod staged;
 mod working_files;
 
 use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_storage::git::objects::ObjectKind;
 
 use self::changed_paths::ChangedPaths;
 use self::checkout::{CheckoutMerge, KeptCheckout};
 use self::directory::{RepositoryResult, StateDirectory, StoredContentReader, if_here, join_paths};
 use self::format::{CONFIG, RepositoryFormat};
+use self::index::GitIndex;
 use self::patch::TreePatch;
 use self::ref_merge::RefMerge;
 use self::sides::{BOTH_SIDES, RepositorySide, RepositorySides, StateRoots};
 use super::intent::IntentContext;
 use super::join::MergeHead;
+use super::visible::{self, VisibleEntry};
 use crate::record::change::RecordChange;
 use crate::record::draft::DotResolver;
-use crate::record::model::TypedBlob;
+use crate::record::model::{FileKind, TypedBlob};
 use crate::record::state::RecordState;
 use crate::record::{RecordResult, RecordStore};
 
@@ -170,6 +174,23 @@ impl RepositoryPlanner<'_> {
         patch.leave_out(self.is_purged);
         patch.into_changes(&roots, self.mint_id)
     }
+}
+
+/// Returns whether `new` only renews the `stat` data of the git index `old`, as `git status` does.
+///
+/// # Errors
+/// Fails if the state cannot be read.
+pub fn is_refresh_of_index(at: IntentContext<'_>, old: &VisibleEntry, new: TypedBlob) -> RecordResult<bool> {
+    let head = EntryName::new(b"HEAD").unwrap_or_else(|_| unreachable!("a name"));
+    if old.name.as_bytes() != b"index" || visible::lookup(at.src, at.state, &old.parents, &head)?.is_none() {
+        return Ok(false);
+    }
+    let parse = |(kind, blob): TypedBlob| {
+        let bytes = (kind == FileKind::File).then(|| at.src.objs.get(&blob, ObjectKind::Blob));
+        GitIndex::parse(&bytes?.ok()?)
+    };
+    let indexes = parse(old.content()).zip(parse(new));
+    Ok(indexes.is_some_and(|(old, new)| old.differences(&new).next().is_none()))
 }
 
 /// Returns whether two states differ inside a git directory.

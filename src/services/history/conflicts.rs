@@ -12,9 +12,9 @@ use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
 use cellfs_model::merge::databases;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
-use cellfs_volume::ChangeRequest;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::removal::unfinished::require_at_rest;
+use cellfs_volume::{ChangeRequest, Volume};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -42,6 +42,7 @@ fn with_current_names(mut c: ConflictReport, names: &BTreeMap<String, String>) -
 
 /// Refuses to put another version of a database beside the journal of the present one, or without its own.
 fn refuse_database_with_journal(
+    volume: &Volume,
     conflict: &impl Serialize,
     snapshot: &VolumeSnapshot,
 ) -> CommandResult<()> {
@@ -54,10 +55,13 @@ fn refuse_database_with_journal(
                 .find(&path)?
                 .filter(|entry| !entry.name.as_bytes().ends_with(databases::SHARED_MEMORY));
             let has_ended = |sidecar: &SnapshotEntry| {
-                sidecar.kind == FileKind::File
-                    && snapshot
-                        .bytes(&sidecar.blob)
-                        .is_ok_and(|bytes| databases::has_journal_ended(&bytes))
+                let start = if sidecar.kind == FileKind::Large {
+                    let large = volume.large_files();
+                    large.read_large(&sidecar.blob, 0, databases::JOURNAL_HEADER_BYTES).ok().map(Arc::new)
+                } else {
+                    snapshot.bytes(&sidecar.blob).ok()
+                };
+                start.is_some_and(|bytes| databases::has_journal_ended(&bytes))
             };
             if sidecar.is_some_and(|sidecar| {
                 !has_ended(&sidecar) && snapshot.size(&sidecar).is_ok_and(|size| size > 0)
@@ -200,7 +204,7 @@ impl HistoryService {
                 (None, None) => return Err(CommandError::bug("nothing to take")),
             };
             if !matches!(take, resolve::ConflictChoice::Main) {
-                refuse_database_with_journal(&history.conflict(&now, &at)?, &current)?;
+                refuse_database_with_journal(&volume, &history.conflict(&now, &at)?, &current)?;
             }
             let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
                 stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;

@@ -19,6 +19,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::stamp::{Dot, Stamp};
 use cellfs_model::merge::idle;
 use cellfs_model::merge::intent::{self, IntentContext};
+use cellfs_model::merge::repository::is_refresh_of_index;
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
 use cellfs_model::record::model::{FileKind, Record};
@@ -404,6 +405,7 @@ pub(crate) fn write_batch(
         .overtaken
         .clone_from(&batch.overtaken_stores);
     let mut idle_files = find_unchanged_saves(sight, batch, &blobs)?;
+    idle_files.extend(find_late_refreshes(sight, batch, &blobs)?);
     idle_files.extend(&batch.idle_databases);
     prepared.keep_commit = idle::mark_idle(&stage, prepared.keep_commit, batch.stamp, &idle_files)?;
     // A conflict before or after the commit can change names outside the batch.
@@ -469,6 +471,27 @@ fn find_unchanged_saves(
         }
     }
     Ok(unchanged)
+}
+
+/// Returns the git indexes that `git status` has refreshed while a merge replaced them. That happens if a merge or the
+/// command outlasts the patience of the [gate](crate::inodes::git_gate), and no repair of the repository follows it.
+fn find_late_refreshes(
+    base: IntentContext<'_>,
+    batch: &CommitBatch,
+    blobs: &CommittedBlobs,
+) -> VolumeResult<Vec<FileId>> {
+    let mut refreshed = Vec::new();
+    for file in &batch.written {
+        if let WriteBase::Shown(old) = &file.base
+            && old.name.as_bytes() == b"index"
+            && let Some(record) = base.record(file.id)?
+            && record.content.iter().any(|version| version.blob != old.blob)
+            && is_refresh_of_index(base, old, blobs[&file.ino])?
+        {
+            refreshed.push(file.id);
+        }
+    }
+    Ok(refreshed)
 }
 
 fn commit_message(batch: &CommitBatch, is_first: bool) -> String {

@@ -44,6 +44,12 @@ pub(crate) fn names_unknown_format(config: &[u8]) -> bool {
     !GitConfig::parse(config).is_some_and(|config| is_known(&config))
 }
 
+/// Returns whether concurrent versions of a `config` name different hash functions, so that no repository has the objects of all.
+pub(crate) fn name_different_hashes<'a>(configs: impl Iterator<Item = &'a [u8]>) -> bool {
+    let formats = Vec::from_iter(configs.map(|config| RepositoryFormat::parse(config).objects));
+    formats.iter().any(|format| *format != formats[0])
+}
+
 fn is_known(config: &GitConfig) -> bool {
     // Without a version, git ignores all extensions.
     let Some(version) = config.value("core", "repositoryformatversion") else {

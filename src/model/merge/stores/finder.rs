@@ -19,7 +19,7 @@ use super::formats::{
 };
 use crate::merge::intent::IntentContext;
 use crate::merge::repository::directory::{components, join_paths, strip_directory};
-use crate::merge::repository::format::names_unknown_format;
+use crate::merge::repository::format::{name_different_hashes, names_unknown_format};
 use crate::merge::visible::{self, VisibleEntry};
 use crate::merge_drivers::attributes::{self, GitAttributesFile};
 use crate::record::RecordResult;
@@ -338,7 +338,10 @@ impl<'a> StoreFinder<'a> {
             }
             DirectoryMarker::UnknownGitFormat => {
                 let entries = self.entries_at(&dir.dirs, b"config")?;
-                self.any_content(&entries, names_unknown_format)
+                let configs = entries.iter().map(|entry| self.read(entry));
+                let configs = configs.collect::<RecordResult<Vec<_>>>()?;
+                let mut texts = configs.iter().map(|config| config.as_slice()).filter(|text| !text.is_empty());
+                Ok(name_different_hashes(texts.clone()) || texts.any(names_unknown_format))
             }
         }
     }

@@ -15,7 +15,7 @@ pub(super) enum DirectoryMarker {
     Starting(&'static str, &'static [u8]),
     /// A file whose name matches the pattern begins with these bytes.
     AnyStarting(&'static str, &'static [u8]),
-    /// The file `config` names a format of git that cellfs does not know.
+    /// The file `config` names a format of git that cellfs does not know, or its versions name different hash functions.
     UnknownGitFormat,
 }
 

@@ -295,6 +295,16 @@ fn a_log_comes_back_that_an_older_node_has_moved_beside_a_copy() {
     assert_eq!(world.disk(&[recalled])["/db-wal"], "\0rows");
 }
 
+#[test]
+fn a_rollback_journal_whose_database_is_gone_gets_no_copy() {
+    let mut world = MergeTestWorld::default();
+    let base = act(&mut world, 0, &[], "+/db=\0old");
+    let journal = act(&mut world, 1, &[base], "+/db-journal=pages\0");
+    let written = act(&mut world, 2, &[base], "=/db=\0new");
+    let paired = pair(&mut world, 2, &[journal, written], "db");
+    assert_eq!(listing(&world, paired), "/db=new");
+}
+
 /// Three nodes edit, save, merge and settle at random, some with a cut history.
 #[test]
 fn no_work_is_lost_whatever_each_node_knows() {

@@ -71,6 +71,47 @@ fn an_unchanged_save_of_merged_text_yields_to_a_deletion() {
 }
 
 #[test]
+fn a_git_index_that_is_refreshed_during_a_merge_yields() {
+    let dir = tempfile::tempdir().unwrap();
+    let index_after = |script: &str| {
+        let mut shell = Command::new("sh");
+        let status = shell.args(["-ec", script]).current_dir(dir.path()).status();
+        assert!(status.unwrap().success());
+        std::fs::read(dir.path().join(".git/index")).unwrap()
+    };
+    let base = index_after("git init -q; echo 1 >f; git add f");
+    let refreshed = index_after("touch -d 2020-01-01 f; git update-index -q --refresh");
+    let staged = index_after("echo 2 >f; git add f");
+    let other = index_after("echo 3 >f; git add f");
+    assert_ne!(base, refreshed);
+
+    for (late, copies) in [(refreshed, 0), (other, 1)] {
+        with_two_nodes(|a, b| {
+            let write = |f: &VolumeFs, bytes: &[u8]| {
+                let ino = walk(f, "index");
+                f.open(ino, true, true).unwrap();
+                f.write(ino, 0, bytes).unwrap();
+                f.release(ino, true);
+            };
+            put(a, "HEAD", "ref: refs/heads/main");
+            put(a, "index", "");
+            write(a, &base);
+            meet(a, b);
+            let ino = walk(b, "index");
+            b.open(ino, true, false).unwrap();
+            write(a, &staged);
+            meet(a, b);
+            b.write(ino, 0, &late).unwrap();
+            b.release(ino, true);
+            meet(a, b);
+            let files = tree_contents(b);
+            assert_eq!(files.len(), 2 + copies, "{:?}", files.keys());
+            assert!(files.values().any(|file| file.3 == staged));
+        });
+    }
+}
+
+#[test]
 fn a_program_that_fills_its_empty_file_after_the_merge_loses_nothing() {
     with_two_nodes(|a, b| {
         put(a, "note", "first");

@@ -184,10 +184,11 @@ fn only_changes_of_one_stores_data_on_both_sides_make_an_entry() {
     let unknown =
         git("g/config=[core]\nrepositoryformatversion = 1\n[extensions]\nfuture = true\n");
     let known = git("g/config=[core]\nrepositoryformatversion = 0\n");
+    let sha256 = git("g/config=[core]\nrepositoryformatversion = 1\n[extensions]\nobjectformat = sha256\n");
     let nested = [".gitattributes=v store", "v/db/CURRENT=MANIFEST-1"];
     let exempt = [".gitattributes=db -store", LEVELDB[0]];
     #[rustfmt::skip]
-    let cases: [(Steps<'_>, Steps<'_>, Steps<'_>, Steps<'_>); 30] = [
+    let cases: [(Steps<'_>, Steps<'_>, Steps<'_>, Steps<'_>); 31] = [
         (&LEVELDB, &["db/000003.log=a"], &["db/000004.ldb=b"], &["db: leveldb n1 n2"]),
         (&LEVELDB, &["db/CURRENT=MANIFEST-2"], &["db/CURRENT=MANIFEST-3"], &["db: leveldb n1 n2"]),
         (&LEVELDB, &["db/000003.log=same"], &["db/000003.log=same"], &[]),
@@ -213,6 +214,7 @@ fn only_changes_of_one_stores_data_on_both_sides_make_an_entry() {
         (&borg, &["r/data/0/1=a"], &["r/index.2=b"], &["r: borg n1 n2"]),
         (&unknown, &["g/refs/heads/a=a"], &["g/refs/heads/b=b"], &["g: git n1 n2"]),
         (&known, &["g/description=a"], &["g/info/exclude=b"], &[]),
+        (&["x="], &known, &sha256, &["g: git n1 n2"]),
         (&nested, &["v/db/000003.log=a"], &["v/db/000004.log=b"], &["v: declared-directory n1 n2"]),
         (&exempt, &["db/000003.log=a"], &["db/000004.log=b"], &[]),
         (&["v/.gitattributes=* store"], &["v/a=a"], &["v/sub/b=b"], &["v: declared-directory n1 n2"]),
