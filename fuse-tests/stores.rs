@@ -13,7 +13,7 @@ use cellfs_services::volumes::reports::{ConflictReport, VersionReport};
 use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use testkit::noise;
 
-use self::programs::{LEVELDB, LMDB, run_script};
+use self::programs::{DUCKDB, LEVELDB, LMDB, run_script};
 
 fn list_conflicts(node: &RunningNode) -> Vec<ConflictReport> {
     let mut listed: serde_json::Value =
@@ -141,6 +141,18 @@ fn a_database_that_a_laptop_only_opens_is_one_conflict_until_a_person_settles_it
 #[needs::files("/usr/lib/python3/dist-packages/plyvel")]
 #[test]
 fn a_program_that_writes_on_after_another_node_has_used_its_store_causes_a_conflict() {
+    write_on_after_another_node(|_| ());
+}
+
+#[needs::fuse]
+#[needs::linux(6, 9)]
+#[needs::files("/usr/lib/python3/dist-packages/plyvel")]
+#[test]
+fn a_restart_does_not_hide_that_a_store_has_changed_under_its_program() {
+    write_on_after_another_node(|node| drop(node.cli(&["node", "restart"])));
+}
+
+fn write_on_after_another_node(meanwhile: fn(&RunningNode)) {
     let lab = TestCluster::new();
     let [a, b] = start_with_leveldb(&lab);
     let script = r#"/usr/bin/python3 -u -c 'import plyvel, sys
@@ -166,6 +178,7 @@ for line in sys.stdin:
     LEVELDB.put(&b.at("work"), "elsewhere");
     converge(&[&a, &b]);
     assert_eq!(list_conflicts(&a), []);
+    meanwhile(&a);
     put("after");
     assert!(program.wait().expect("ended").success());
 
@@ -310,4 +323,71 @@ fn a_side_is_not_taken_while_no_connected_node_has_its_content() {
     let a = a.start();
     wait_until(SOON, || resolve(&b, "vault", "a").is_ok(), || b.log());
     a.wait_gone("vault/small");
+}
+
+#[needs::fuse]
+#[needs::programs("duckdb")]
+#[needs::files("/usr/lib/python3/dist-packages/plyvel")]
+#[test]
+fn logs_follow_their_store_against_the_rules_for_local_paths_and_through_a_restore() {
+    let lab = TestCluster::new();
+    let [a, b] = start_with_leveldb(&lab);
+    a.write(".cellfsignore", "*.log\n*.wal\n*.sst\n");
+    LEVELDB.put(&a.at("work"), "second");
+    run_script(DUCKDB.create, &a.at("work"), &[]);
+    DUCKDB.put(&a.at("work"), "key-2");
+    converge(&[&a, &b]);
+    let log: serde_json::Value =
+        serde_json::from_str(&a.cli(&["log", "--json", "--volume", "cell"])).expect("JSON");
+    let earlier = log["log"][0]["id"].as_str().expect("a commit");
+    DUCKDB.put(&a.at("work"), "key-3");
+    converge(&[&a, &b]);
+    assert_eq!(LEVELDB.verify(&b.at("work")), keys(&["first", "second"]));
+    assert_eq!(DUCKDB.verify(&b.at("work")), keys(&["key-2", "key-3"]));
+    a.cli(&[
+        "restore",
+        "--volume",
+        "cell",
+        "work/app.db",
+        "--at",
+        earlier,
+    ]);
+    assert_eq!(DUCKDB.verify(&a.at("work")), keys(&["key-2"]));
+
+    let is_warned = || {
+        a.status()
+            .warnings
+            .iter()
+            .any(|warning| warning.contains("only a part of"))
+    };
+    assert!(!is_warned());
+    a.write("work/db/000099.sst", "table");
+    assert!(is_warned());
+}
+
+#[needs::fuse]
+#[test]
+fn a_store_is_not_replaced_under_a_lock_or_without_the_data_behind_a_link() {
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    harness::shell::sh(
+        a.dir(),
+        "mkdir -p pg/global pg/pg_tblspc; touch pg/PG_VERSION pg/global/pg_control",
+    );
+    work_apart(&a, &b, || {
+        a.write("pg/global/pg_control", "a");
+        b.write("pg/global/pg_control", "b");
+        std::os::unix::fs::symlink("../../space", b.at("pg/pg_tblspc/1")).expect("linked");
+    });
+    let refusal = resolve(&a, "pg", b.name()).expect_err("the side has a link");
+    assert!(
+        refusal.contains("pg/pg_tblspc/1 is a symbolic link"),
+        "{refusal}"
+    );
+    a.write("pg/postmaster.pid", "1");
+    let refusal = resolve(&a, "pg", a.name()).expect_err("the store is locked");
+    assert!(refusal.contains("pg/postmaster.pid"), "{refusal}");
+    fs::remove_file(a.at("pg/postmaster.pid")).expect("removed");
+    resolve(&a, "pg", a.name()).expect("settled");
+    b.wait_for("pg/global/pg_control", "a");
 }

@@ -20,6 +20,20 @@ const CASES: &[ApartCase] = &[
         check: "same \"$(cat a c)\" 'start other'",
     },
     ApartCase {
+        name: "annotated-tags",
+        before: "",
+        desk: "git tag -a -m one v1",
+        laptop: "git tag -a -m two v2",
+        check: "same \"$(git describe --match v1; git describe --match v2)\" 'v1 v2'",
+    },
+    ApartCase {
+        name: "shallow-and-full-fetch",
+        before: shallow_clone!(),
+        desk: "git fetch -q --depth=1 up y:short",
+        laptop: "git fetch -q up y:full",
+        check: "same $(git rev-list --count full) 4",
+    },
+    ApartCase {
         name: "large-file",
         before: "head -c 5000000 /dev/urandom >film; git add film; git commit -qm film",
         desk: "commit film",

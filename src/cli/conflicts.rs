@@ -160,7 +160,10 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
             version.map(|version| format_time(version.time))
         })
         .optional("SIZE", |(.., version)| {
-            version.map(|version| format_bytes(version.size))
+            version.map(|version| match version.kind.as_str() {
+                "deleted" => "deleted".to_owned(),
+                _ => format_bytes(version.size),
+            })
         })
         .print_or("There are no conflicts.")?;
     for (position, command) in &commands {

@@ -590,7 +590,7 @@ impl LargeFiles {
 
     /// Reads up to `len` bytes of a large file at offset `at`. Fails with
     /// [`VolumeError::ContentMissing`] if part of the range is not stored locally.
-    pub(crate) fn read_large(&self, id: &Oid, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
+    pub fn read_large(&self, id: &Oid, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
         if let Some(s) = lock(&self.provisional).get(id).cloned() {
             return read_at(&*s.file()?, at, len.into());
         }

@@ -356,6 +356,12 @@ impl VolumeHistory {
             IntentContext { src, state },
             found.git_dirs,
         )?);
+        // The outermost store also stands for the git repositories in it.
+        all.retain(|conflict| {
+            places
+                .iter()
+                .all(|place| place.part_of(&conflict.path).is_none())
+        });
         for store in stores.iter() {
             all.push(self.describe_store(now, store)?);
         }

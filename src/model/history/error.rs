@@ -92,6 +92,9 @@ pub enum HistoryError {
     /// The path has no conflict to resolve.
     #[error("there is no conflict at {0}")]
     NoConflict(VolumePath),
+    /// The request concerns a file, but the conflict is that of a whole store.
+    #[error("the conflict is that of the store /{0}, which can only be settled as a whole")]
+    UnsettledStore(VolumePath),
     /// The path names a conflict copy instead of the original.
     #[error("{copy} is a conflict copy of {of}")]
     IsCopy {
@@ -161,6 +164,7 @@ impl From<HistoryError> for CommandError {
             }
             HistoryError::Future(_) => f.hint("times are UTC; use main for the current state"),
             HistoryError::NoConflict(_) => f.hint("cellfs conflicts"),
+            HistoryError::UnsettledStore(store) => f.hint(format!("cellfs resolve {} --take NODE", word(store))),
             HistoryError::IsCopy { copy, of } => {
                 f.hint(format!("cellfs resolve {} --take {}", word(of), word(copy)))
             }

@@ -98,6 +98,13 @@ impl VolumeHistory {
         if claimed.has_copies() {
             return Ok(claimed);
         }
+        let stores = self.unsettled_stores(now)?;
+        let mut places = stores.iter().filter_map(|store| store.identity.place());
+        if let Some(store) =
+            places.find(|store| store.part_of(path).is_some() || store.path.starts_with(path))
+        {
+            return Err(HistoryError::UnsettledStore(store.path));
+        }
         match visible::lookup(src, &now.state, &at.0, &at.1)?.map(|s| s.role) {
             Some(EntryRole::Copy { of }) => Err(HistoryError::IsCopy {
                 copy: path.clone(),

@@ -159,6 +159,8 @@ struct RestorePlanner<'a, 'b> {
     moved: BTreeSet<FileId>,
     /// The files that have one of their old names, by old id and content.
     placed: HashMap<(FileId, Oid), PlacedFile>,
+    /// Whether a file with further names gets a new file in its place, so that those names keep their content.
+    spares_links: bool,
     out: RestorePlan,
 }
 
@@ -179,6 +181,7 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
             missing: Vec::new(),
             moved: BTreeSet::new(),
             placed: HashMap::new(),
+            spares_links: false,
             out: RestorePlan::default(),
         }
     }
@@ -232,7 +235,7 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
         Ok(dirs)
     }
 
-    /// Gives a restored SQLite database the journal or log that it had. SQLite would apply a newer
+    /// Gives a restored database the journal or log that it had. Its program would apply a newer
     /// one to the old content, and destroy it.
     fn restore_logs(
         &mut self,
@@ -256,7 +259,9 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
         }
 
         let IntentContext { src, state } = self.sight;
-        for (name, old_name) in sidecar_names(&database).zip(sidecar_names(&old.name)) {
+        let mut logs = BTreeSet::from_iter(sidecar_names(&database).zip(sidecar_names(&old.name)));
+        logs.extend(self.list_store_logs(path, &dir.join(&old.name))?);
+        for (name, old_name) in logs {
             let then = self.find_at(&dir.join(&old_name))?;
             let now = visible::lookup(src, state, dirs, &name)?;
             if now.as_ref().is_some_and(|now| now.kind == FileKind::Dir) {
@@ -335,7 +340,7 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
                 self.restore_fields(&s.dirs, e, Some(current_attrs(&s)), &s.xattrs);
                 return Ok(Some((dir.clone(), s.dirs)));
             }
-            (Some(s), None) if s.kind != FileKind::Dir => {
+            (Some(s), None) if s.kind != FileKind::Dir && self.may_rewrite(&s, e) => {
                 self.rewrite(&s, e)?;
                 if e.id == Some(s.id()) && s.role == EntryRole::Main {
                     let before_link = intent::assert_primary_name(self.sight, &s, s.id())?;
@@ -353,6 +358,10 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
             }
         }
         Ok(None)
+    }
+
+    fn may_rewrite(&self, s: &VisibleEntry, e: &SnapshotEntry) -> bool {
+        !self.spares_links || !s.has_other_names() || s.content() == (e.kind, e.blob)
     }
 
     fn note_placed(&mut self, e: &SnapshotEntry, id: FileId, before_link: Option<RecordChange>) {
@@ -469,7 +478,8 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
         let mut own = None;
         if let Some(id) = e.id.filter(|id| !self.moved.contains(id)) {
             let record = self.sight.record(id)?;
-            if record.as_ref().and_then(Record::name_entry).is_none() {
+            let is_linked = self.spares_links && record.as_ref().is_some_and(Record::is_visible);
+            if !is_linked && record.as_ref().and_then(Record::name_entry).is_none() {
                 own = Some(id);
                 has = record.map(|r| r.fields.into_xattrs()).unwrap_or_default();
             }
@@ -496,7 +506,8 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
                 entry: e,
             } in std::mem::take(&mut self.missing)
             {
-                if let Some(s) = find_scheduled(&deletions, &e) {
+                if let Some(s) = find_scheduled(&deletions, &e).filter(|s| self.may_rewrite(s, &e))
+                {
                     self.cancel_deletion(&mut deletions, &s)?;
                     self.move_back(&dirs, &name, &e, &s)?;
                     self.schedule_deletions(&mut deletions)?;

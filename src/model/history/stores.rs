@@ -22,7 +22,6 @@ use crate::merge::stores::finder::StorePlace;
 use crate::merge::stores::formats::StoreFormat;
 use crate::merge::stores::note::{StoreSide, UnsettledStore, note_stores};
 use crate::merge::visible::EntryRole;
-use crate::record::change::RecordChange;
 use crate::record::commit;
 use crate::record::model::{FileKind, TypedBlob};
 use crate::record::removal::HistoryRemovals;
@@ -109,6 +108,22 @@ impl VolumeHistory {
             src: self.source(&*now.stage),
             state: &now.state,
         }
+    }
+
+    /// Returns the path of a lock by which a program shows that it is using a store.
+    ///
+    /// # Errors
+    /// Fails if the records cannot be read.
+    pub fn find_session_lock(
+        &self,
+        now: &HistoryTip,
+        place: &StorePlace,
+    ) -> HistoryResult<Option<VolumePath>> {
+        let mut members = StoreContents::read(self.present(now), place)?.0.into_iter();
+        let lock = members.find(|member| {
+            member.entry.role == EntryRole::Main && place.format.is_session_lock(&member.key)
+        });
+        Ok(lock.and_then(|lock| place.path_of(&lock.key)))
     }
 
     /// Reads the members of a side. Returns `None` if a cut has removed its commit.
@@ -245,24 +260,23 @@ impl VolumeHistory {
         let position = others
             .iter()
             .position(|store| store.identity.path() == choice.place.path);
-        others.remove(position.ok_or_else(|| HistoryError::NoConflict(choice.place.path.clone()))?);
+        let position =
+            position.ok_or_else(|| HistoryError::NoConflict(choice.place.path.clone()))?;
+        let settled = others.remove(position);
 
         let at = self.present(now);
-        let present = StoreContents::read(at, choice.place)?;
         let mut plan = match choice.side {
             Some(side) => {
                 let snapshot = self.merged_snapshot(&[side.commit])?;
                 let then = side.place(choice.place.format);
                 self.restore_store(now, &snapshot, &then, choice, mint)?
             }
-            None => remove_copies(at, &present)?,
+            None => remove_copies(at, &StoreContents::read(at, choice.place)?)?,
         };
-        let renewals = renew_contested(&present, &plan.changes);
-        plan.changes.extend(renewals);
 
         let src = self.source(stage);
-        plan.changes
-            .push(note_stores(IntentContext { src, ..at }, &others)?);
+        let note = note_stores(IntentContext { src, ..at }, &others, Some(settled.identity))?;
+        plan.changes.push(note);
         Ok(plan)
     }
 }
@@ -278,42 +292,4 @@ fn remove_copies(at: IntentContext<'_>, present: &StoreContents) -> HistoryResul
         plan.removed += 1;
     }
     Ok(plan)
-}
-
-/// Writes each file anew that keeps its name and its content while its conflict copy goes. Otherwise another choice,
-/// made at the same time on another node, would replace this choice without a conflict.
-fn renew_contested(present: &StoreContents, planned: &[RecordChange]) -> Vec<RecordChange> {
-    let is_written = |id| {
-        let mut changes = planned.iter().filter(|change| change.id() == Some(id));
-        changes.any(|change| {
-            matches!(
-                change,
-                RecordChange::Write { .. } | RecordChange::Move { .. }
-            )
-        })
-    };
-    let mut changes = Vec::new();
-    for members in present.0.chunk_by(|a, b| a.key == b.key) {
-        let [StoreMember { entry: main, .. }, _, ..] = members else {
-            continue;
-        };
-        let is_dropped = planned.iter().any(|change| match change {
-            RecordChange::Drop { id, content, .. } | RecordChange::Unlink { id, content, .. } => {
-                main.versions
-                    .iter()
-                    .any(|own| own.id == *id && content.contains(&own.content))
-            }
-            _ => false,
-        });
-        let is_plain = main.role == EntryRole::Main
-            && main.kind.has_bytes()
-            && !main.merged
-            && !main.has_other_names();
-        if is_plain && !is_dropped && !is_written(main.id()) {
-            let versions = members.iter().flat_map(|member| &member.entry.versions);
-            let versions = Vec::from_iter(versions.copied());
-            changes.push(intent::write_versions(main.id(), &versions, main.content()));
-        }
-    }
-    changes
 }

@@ -180,9 +180,15 @@ impl RepositoryPlanner<'_> {
 ///
 /// # Errors
 /// Fails if the state cannot be read.
-pub fn is_refresh_of_index(at: IntentContext<'_>, old: &VisibleEntry, new: TypedBlob) -> RecordResult<bool> {
+pub fn is_refresh_of_index(
+    at: IntentContext<'_>,
+    old: &VisibleEntry,
+    new: TypedBlob,
+) -> RecordResult<bool> {
     let head = EntryName::new(b"HEAD").unwrap_or_else(|_| unreachable!("a name"));
-    if old.name.as_bytes() != b"index" || visible::lookup(at.src, at.state, &old.parents, &head)?.is_none() {
+    if old.name.as_bytes() != b"index"
+        || visible::lookup(at.src, at.state, &old.parents, &head)?.is_none()
+    {
         return Ok(false);
     }
     let parse = |(kind, blob): TypedBlob| {

@@ -7,10 +7,12 @@
 //! Invariant: the unsettled stores are a function of the heads. Pure except for reading objects. Threads: any.
 
 pub mod contents;
+mod differences;
 pub mod finder;
 pub mod formats;
 mod meeting;
 pub mod note;
 mod sides;
 
-pub use meeting::{StoreMeeting, find_changed};
+pub use differences::find_changed;
+pub use meeting::StoreMeeting;

@@ -94,7 +94,7 @@ fn a_new_alias_keeps_the_value_that_its_author_saw() {
         &[("customers", "archive")],
     ];
     for change in changes {
-        for end in ["", "a: 1\na: 2\n"] {
+        for end in ["", "a: 1\na: 2\n", "a: \"one\ntwo\"\n"] {
             assert!(
                 !combines_yaml(&format!("{ALIASED}{end}"), [&[WORKER_ALIAS], change]),
                 "{change:?}"

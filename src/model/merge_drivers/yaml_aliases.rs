@@ -37,7 +37,8 @@ pub(super) fn keeps_aliases(texts: [&[u8]; 3], merged: &[u8]) -> bool {
         // A template has no values that could be compared.
         inputs => {
             let mut errors = inputs.iter().filter_map(|input| input.as_ref().err());
-            return errors.all(|error| *error == ExpansionError::Invalid);
+            return errors.all(|error| *error == ExpansionError::Invalid)
+                && !adds_alias([a, b], base, merged);
         }
     };
     let Ok(merged) = expand_text(merged) else {
@@ -82,6 +83,24 @@ fn repeats_anchor(sides: [&[u8]; 2], merged: &[u8]) -> bool {
     count_anchors(merged).into_iter().any(|(name, count)| {
         let mut earlier = sides.iter().filter_map(|side| side.get(name));
         count > 1 && earlier.all(|earlier| count > *earlier)
+    })
+}
+
+/// Returns whether a side has a further word that looks like an alias. Another parser may read a text that this one refuses.
+fn adds_alias(sides: [&[u8]; 2], base: &[u8], merged: &[u8]) -> bool {
+    let count_aliases = |text: &'_ [u8]| {
+        let mut counts = HashMap::<Vec<u8>, usize>::new();
+        let words = text.split(|byte| b" \t\r\n[{,]}".contains(byte));
+        for name in words.filter_map(|word| word.strip_prefix(b"*")) {
+            *counts.entry(name.to_vec()).or_default() += 1;
+        }
+        counts
+    };
+    let anchors = count_anchors(merged);
+    let before = count_aliases(base);
+    let mut aliases = sides.into_iter().flat_map(count_aliases);
+    aliases.any(|(name, count)| {
+        anchors.contains_key(name.as_slice()) && Some(&count) > before.get(&name)
     })
 }
 

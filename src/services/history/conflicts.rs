@@ -57,7 +57,10 @@ fn refuse_database_with_journal(
             let has_ended = |sidecar: &SnapshotEntry| {
                 let start = if sidecar.kind == FileKind::Large {
                     let large = volume.large_files();
-                    large.read_large(&sidecar.blob, 0, databases::JOURNAL_HEADER_BYTES).ok().map(Arc::new)
+                    large
+                        .read_large(&sidecar.blob, 0, databases::JOURNAL_HEADER_BYTES)
+                        .ok()
+                        .map(Arc::new)
                 } else {
                     snapshot.bytes(&sidecar.blob).ok()
                 };

@@ -93,6 +93,18 @@ fn refuse_missing(place: &StorePlace, key: &[u8], reason: SkipReason) -> Command
     CommandError::failed(what).hint(hint)
 }
 
+fn refuse_link(place: &StorePlace, side: &StoreSide, key: &[u8]) -> CommandError {
+    let link = place.path_of(key).unwrap_or_default();
+    let what = format!(
+        "{link} is a symbolic link, and that side lacks the data behind it, so nothing was changed"
+    );
+    CommandError::failed(what).hint(format!(
+        "if the link stays in the folder, run `cellfs restore DIR --at {}` for the store and for the link's target, \
+         and then resolve with --take main",
+        side.commit
+    ))
+}
+
 /// Checks the small files of a side, and returns the manifest heads of its large files with their keys.
 fn check_side(
     volume: &Volume,
@@ -108,6 +120,9 @@ fn check_side(
         let (kind, blob) = member.entry.content();
         if !kind.has_bytes() || member.part == MemberPart::Uncounted {
             continue;
+        }
+        if kind == FileKind::Symlink && place.format.follows_links() {
+            return Err(refuse_link(place, side, &member.key));
         }
         if let Some(reason) = find_loss(volume, kind, blob) {
             return Err(refuse_missing(place, &member.key, reason));
@@ -258,6 +273,12 @@ fn commit_choice(
         };
         require_closed(&own, &place)?;
         require_at_rest(&own, path)?;
+        if let Some(lock) = history.find_session_lock(&now, &place)? {
+            let what =
+                format!("a program has locked the store with {lock}, so nothing was changed");
+            return Err(CommandError::failed(what)
+                .hint("end that program on all nodes. If none runs, remove the lock"));
+        }
         // A purge can have arrived since the first check.
         if let Some(side) = &side {
             check_side(&own, &history, &place, side)?;

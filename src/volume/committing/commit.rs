@@ -31,7 +31,7 @@ use cellfs_storage::git::objects::ObjectStore;
 use crate::VolumeResult;
 use crate::history::chain::{self, CommitContext, CommitRequest, DurableCommit};
 use crate::history::paths::{find_vanished_dirs, new_place};
-use crate::history::stores::OvertakenStore;
+use crate::history::stores::StoreEvidence;
 use crate::history::threshold::ThresholdResolver;
 use crate::history::view::View;
 use crate::inodes::chunk_spool::ChunkSpool;
@@ -100,8 +100,8 @@ pub(crate) struct CommitBatch {
     pub(crate) detached: bool,
     /// For a batch of changes in ordered directories, their leases.
     pub(crate) leases: BTreeSet<cellfs_base::id::LeaseId>,
-    /// The stores whose programs have missed a change from another node.
-    pub(crate) overtaken_stores: Vec<OvertakenStore>,
+    /// Which stores the writing programs may have seen in an outdated state.
+    pub(crate) stores: StoreEvidence,
 }
 
 impl CommitBatch {
@@ -400,10 +400,7 @@ pub(crate) fn write_batch(
         message: &commit_message(batch, base.state == RecordState::empty(src)?),
     };
     let mut prepared = chain::prepare_commit(context, base, &stage, &request)?;
-    prepared
-        .stores
-        .overtaken
-        .clone_from(&batch.overtaken_stores);
+    prepared.stores = batch.stores.clone();
     let mut idle_files = find_unchanged_saves(sight, batch, &blobs)?;
     idle_files.extend(find_late_refreshes(sight, batch, &blobs)?);
     idle_files.extend(&batch.idle_databases);
@@ -485,7 +482,10 @@ fn find_late_refreshes(
         if let WriteBase::Shown(old) = &file.base
             && old.name.as_bytes() == b"index"
             && let Some(record) = base.record(file.id)?
-            && record.content.iter().any(|version| version.blob != old.blob)
+            && record
+                .content
+                .iter()
+                .any(|version| version.blob != old.blob)
             && is_refresh_of_index(base, old, blobs[&file.ino])?
         {
             refreshed.push(file.id);

@@ -4,12 +4,12 @@
 //! would show no concurrent change. The node therefore commits the program's writes before the merge, and tells the
 //! next commit that changes the store. Ordered directories are exempt. Threads: the volume's, without the lock.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::stores::find_changed;
-use cellfs_model::merge::stores::finder::StorePlace;
+use cellfs_model::merge::stores::finder::{StoreFinder, StorePlace};
 use cellfs_model::merge::stores::formats::MemberPart;
 use cellfs_storage::git::objects::LayeredStore;
 
@@ -18,6 +18,7 @@ use super::plan::CommitPurpose;
 use super::worker::VolumeWorker;
 use crate::history::stores::OvertakenStore;
 use crate::history::view::View;
+use crate::history::writer::CommitWriter;
 use crate::inodes::inode::InodeNumber;
 use crate::{Volume, VolumeResult};
 
@@ -97,6 +98,30 @@ pub fn find_open_member(volume: &Volume, place: &StorePlace) -> VolumeResult<Opt
     Ok(None)
 }
 
+/// Lists the replicated stores of which some data is local, each with one such path.
+///
+/// # Errors
+/// Fails on an I/O or object store error.
+pub fn find_local_data(volume: &Volume) -> VolumeResult<Vec<(VolumePath, StorePlace)>> {
+    let view = volume.view();
+    let mut finder = StoreFinder::new(volume.gather_evidence(&view).0);
+    let mut found = BTreeMap::new();
+    for path in volume
+        .local_entries()?
+        .into_iter()
+        .filter_map(|entry| entry.path)
+    {
+        // A store whose own file is local is not replicated at all.
+        let store = finder.store_of(&path)?.filter(|store| store.path != path);
+        if let Some(store) = store.filter(|store| store.part_of(&path) == Some(MemberPart::Data))
+            && finder.has_data(&store)?
+        {
+            found.entry(store.path.clone()).or_insert((path, store));
+        }
+    }
+    Ok(found.into_values().collect())
+}
+
 /// Gives a program that has just ended the time to be seen closing a store.
 ///
 /// # Errors
@@ -110,6 +135,19 @@ pub fn await_closed_store(volume: &Volume, place: &StorePlace) -> VolumeResult<(
 }
 
 impl VolumeWorker<'_> {
+    /// Lists the overtaken stores as unsettled, because the next process would not know them.
+    pub(crate) fn commit_overtaken_stores(&mut self) -> VolumeResult<()> {
+        let overtaken = self.volume.lock().gather_store_evidence().overtaken;
+        if overtaken.is_empty() {
+            return Ok(());
+        }
+        let view = self.volume.view();
+        let mut next = self.next_commit(&view);
+        next.stores.overtaken = overtaken;
+        next.stores.is_last_chance = true;
+        self.install(&view, &view.new_stage(), next)
+    }
+
     /// Commits the writes to `stores`, so that they belong to this node's side. Returns whether there were any.
     pub(super) fn commit_stores(&mut self, stores: &[StoreInUse]) -> bool {
         let paths = Vec::from_iter(stores.iter().flat_map(|store| &store.uncommitted).cloned());

@@ -3,7 +3,7 @@
 //! A name is local if its directory is local, if a local entry has the name already, or if the name
 //! is new and a `.cellfsignore` matches or a local file has just left it.
 //! An editor's swap file and backup follow their document,
-//! SQLite's logs follow their database, and git's [lock files](super::git_locks) are always local.
+//! the logs of SQLite, LevelDB and DuckDB follow their database, and git's [lock files](super::git_locks) are always local.
 //! Only a save ([`super::local_save`], [`super::shared_save`]) moves an entry to the other side. Any
 //! other operation that would need that fails with `EXDEV`, as between two disks.
 //!
@@ -15,6 +15,7 @@ use std::time::Instant;
 
 use cellfs_base::name::EntryName;
 use cellfs_model::merge::databases;
+use cellfs_model::merge::stores::formats::{LogOwner, owner_of_log};
 use cellfs_model::record::model::FileKind;
 use rustix::fs::RenameFlags;
 
@@ -215,6 +216,31 @@ impl VolumeFs {
         Ok(is_in_use || self.is_ordered(at.dir))
     }
 
+    /// Like [`Self::is_log_of_shared_database`], for the log of a store.
+    fn is_log_of_shared_store(&self, at: FolderName<'_>) -> FsResult<bool> {
+        let (name, must_be_open) = match owner_of_log(at.name.as_bytes()) {
+            Some(LogOwner::Marker(name)) => (name, false),
+            Some(LogOwner::OpenFile(name)) => (name, true),
+            None => return Ok(false),
+        };
+        let Ok(name) = EntryName::new(name) else {
+            return Ok(false);
+        };
+        let owner = FolderName::new(at.dir, &name);
+        if self.local_name(at)?.is_some() || self.local_name(owner)?.is_some() {
+            return Ok(false);
+        }
+
+        let mut table = self.volume.lock();
+        let Some(ino) = table.child(self.volume.cx(), at.dir, &name)? else {
+            return Ok(false);
+        };
+        let inode = table.inode(ino)?;
+        let is_owner = inode.kind == FileKind::File && (!must_be_open || inode.writers > 0);
+        table.drop_if_idle(ino);
+        Ok(is_owner)
+    }
+
     /// Creates an entry if its name is local. Returns `None` for a name to replicate.
     pub(super) fn local_create(
         &self,
@@ -229,7 +255,7 @@ impl VolumeFs {
             open,
         } = new;
         let is_dir = kind == FileKind::Dir;
-        if self.is_log_of_shared_database(at)? {
+        if self.is_log_of_shared_database(at)? || !is_dir && self.is_log_of_shared_store(at)? {
             return Ok(None);
         }
 

@@ -3,12 +3,15 @@
 //! Invariant: a commit on several heads notes the stores that the heads have mixed, so no meeting is forgotten.
 //! Threads: any.
 
-use cellfs_base::id::Oid;
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::stamp::Dot;
 use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::merge::stores::formats::MemberPart;
 use cellfs_model::merge::stores::note::{StoreIdentity, UnsettledStore, has_noted, note_stores};
 use cellfs_model::merge::stores::{StoreMeeting, find_changed};
-use cellfs_model::record::RecordStore;
+use cellfs_model::record::draft::DotResolver;
 use cellfs_model::record::ref_markers::UNSETTLED_STORES;
+use cellfs_model::record::{RecordStore, commit};
 use cellfs_storage::git::objects::MemoryStore;
 
 use super::ancestry::HeadAncestry;
@@ -31,6 +34,10 @@ pub(crate) struct StoreEvidence {
     /// The commit corrects the join. A side that did no work has yielded in its state.
     pub(crate) is_correction: bool,
     pub(crate) overtaken: Vec<OvertakenStore>,
+    /// The node cannot go on watching the overtaken stores, so they count even if the commit does not change them.
+    pub(crate) is_last_chance: bool,
+    /// The files of which the folder shows an earlier version, each with the commit of that version.
+    pub(crate) earlier_versions: Vec<(FileId, Dot)>,
 }
 
 impl VolumeStore {
@@ -53,7 +60,9 @@ pub(super) fn update_note(
     next: &mut PreparedCommit,
 ) -> VolumeResult<()> {
     let src = context.source(stage);
-    if base.heads.len() < 2 && next.stores.overtaken.is_empty() || has_own_note(src, next)? {
+    let may_be_outdated =
+        !next.stores.overtaken.is_empty() || !next.stores.earlier_versions.is_empty();
+    if base.heads.len() < 2 && !may_be_outdated || has_own_note(src, next)? {
         return Ok(());
     }
 
@@ -69,14 +78,19 @@ pub(super) fn update_note(
     let dots = HeadAncestry::new(context.objects.clone(), &base.heads);
     let meeting = StoreMeeting::new(joined, &dots, &base.head_ids())?;
     let mut stores = meeting.list_unsettled()?;
-    if !next.stores.overtaken.is_empty() {
+    if may_be_outdated {
         let written = find_changed(src, &base.state, &own_state)?;
-        for OvertakenStore { identity, heads } in &next.stores.overtaken {
+        let author = context.author;
+        for OvertakenStore { identity, heads } in
+            list_outdated(joined, &dots, &next.stores, &written)?
+        {
             let path = identity.follow(joined)?.path();
-            if written.iter().any(|store| store.path() == path)
-                && stores.iter().all(|store| store.identity.path() != path)
-            {
-                stores.extend(meeting.describe_overtaken(identity, heads, next.stamp.dot())?);
+            if stores.iter().all(|store| store.identity.path() != path) {
+                stores.extend(meeting.describe_overtaken(
+                    &identity,
+                    &heads,
+                    next.stamp.dot(), author.node, &author.name
+                )?);
             }
         }
     }
@@ -88,7 +102,43 @@ pub(super) fn update_note(
     if has_noted(own, &stores)? {
         return Ok(());
     }
-    next.apply_to_state(context, base, stage, &[note_stores(own, &stores)?])
+    next.apply_to_state(context, base, stage, &[note_stores(own, &stores, None)?])
+}
+
+/// Lists the stores that a commit has `written` although their programs knew an earlier state than `base`.
+fn list_outdated(
+    base: IntentContext<'_>,
+    dots: &dyn DotResolver,
+    evidence: &StoreEvidence,
+    written: &[StoreIdentity],
+) -> VolumeResult<Vec<OvertakenStore>> {
+    let mut outdated = Vec::new();
+    for store in &evidence.overtaken {
+        let path = store.identity.follow(base)?.path();
+        if evidence.is_last_chance || written.iter().any(|other| other.path() == path) {
+            outdated.push(store.clone());
+        }
+    }
+
+    for identity in written {
+        for (id, dot) in &evidence.earlier_versions {
+            let file = identity.place().zip(base.path_of(*id)?);
+            if file.is_some_and(|(place, path)| place.part_of(&path) == Some(MemberPart::Data)) {
+                // After a cut, the search can end at a later commit.
+                let found = dots
+                    .record_commit(*dot)?
+                    .map(|id| commit::decode(base.src.objs, &id));
+                let found = found
+                    .transpose()?
+                    .filter(|found| found.head.stamp.dot() == *dot);
+                outdated.push(OvertakenStore {
+                    identity: identity.clone(),
+                    heads: found.iter().map(|found| found.id).collect(),
+                });
+            }
+        }
+    }
+    Ok(outdated)
 }
 
 /// Returns whether the commit settles a store, and so has written the note itself.

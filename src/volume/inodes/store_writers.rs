@@ -6,7 +6,7 @@ use std::collections::HashSet;
 
 use super::inode::InodeNumber;
 use super::inode_table::InodeTable;
-use crate::history::stores::OvertakenStore;
+use crate::history::stores::{OvertakenStore, StoreEvidence};
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -54,8 +54,8 @@ impl InodeTable {
         all.filter(|ino| self.has_writer(*ino))
     }
 
-    /// Lists the stores whose programs may still write with an outdated idea of them, and forgets the others.
-    pub(crate) fn list_overtaken_stores(&mut self) -> Vec<OvertakenStore> {
+    /// Finds the stores whose programs may write with an outdated idea of them, and forgets the others.
+    pub(crate) fn gather_store_evidence(&mut self) -> StoreEvidence {
         let mut overtaken = std::mem::take(&mut self.store_writers.overtaken);
         overtaken.retain_mut(|(_, files)| {
             files.retain(|ino| self.has_writer(*ino));
@@ -63,6 +63,15 @@ impl InodeTable {
         });
         let stores = overtaken.iter().map(|(store, _)| store.clone()).collect();
         self.store_writers.overtaken = overtaken;
-        stores
+
+        let fallbacks = self.holds.fallbacks.iter();
+        let offered = fallbacks.filter_map(|(id, fallback)| {
+            Some((*id, fallback.offered.as_ref()?.version.stamp.dot()))
+        });
+        StoreEvidence {
+            overtaken: stores,
+            earlier_versions: offered.collect(),
+            ..StoreEvidence::default()
+        }
     }
 }

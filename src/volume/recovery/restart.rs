@@ -268,7 +268,8 @@ impl Volume {
 impl VolumeWorker<'_> {
     fn freeze(&mut self, result_tx: &SyncSender<VolumeResult<()>>, frozen: &Receiver<()>) {
         let done = self
-            .commit_for_exit()
+            .commit_overtaken_stores()
+            .and_then(|()| self.commit_for_exit())
             .and_then(|()| self.end_loans_of_open_files())
             .and_then(|()| self.write_table());
         let stays = done.is_ok();

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 
 use super::{RestorePlan, RestorePlanner, RestoreSource};
@@ -11,8 +12,10 @@ use crate::history::stores::StoreChoice;
 use crate::history::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::merge::intent::IntentContext;
 use crate::merge::stores::contents::{StoreContents, StoreMember};
-use crate::merge::stores::finder::{StorePlace, directory_ids};
+use crate::merge::stores::finder::{StoreFinder, StorePlace, directory_ids};
+use crate::merge::stores::formats::MemberPart;
 use crate::merge::visible::{self, EntryRole};
+use crate::record::RecordStore;
 use crate::record::change::RecordChange;
 
 /// Lists the members that are not below another member.
@@ -60,6 +63,7 @@ impl VolumeHistory {
         let mut keep = |_: &_, _| Ok(());
         let sight = self.present(now);
         let mut planner = RestorePlanner::new(sight, &source, mint, &mut keep);
+        planner.spares_links = true;
         planner.restore_members(then, place)?;
         let mut plan = planner.finish()?;
 
@@ -81,6 +85,35 @@ impl VolumeHistory {
 }
 
 impl RestorePlanner<'_, '_> {
+    /// If a file is a store now or in the snapshot, lists the present and the former name of each log that it can have.
+    pub(super) fn list_store_logs(
+        &self,
+        path: &VolumePath,
+        old_path: &VolumePath,
+    ) -> HistoryResult<Vec<(EntryName, EntryName)>> {
+        let mut store = StoreFinder::new(self.sight).store_of(path)?;
+        if store.is_none()
+            && let Some(state) = &self.snapshot.state()
+        {
+            let src = RecordStore::new(&**self.snapshot.stage(), self.sight.src.cache);
+            store = StoreFinder::new(IntentContext { src, state }).store_of(old_path)?;
+        }
+        let Some(store) = store.filter(|store| [path, old_path].contains(&&store.path)) else {
+            return Ok(Vec::new());
+        };
+
+        let is_log = |ending: &&str| {
+            !ending.is_empty() && store.format.part_of(ending.as_bytes()) == Some(MemberPart::Data)
+        };
+        let name = |path: &VolumePath, ending: &str| {
+            EntryName::new([path.names().pop()?.as_bytes(), ending.as_bytes()].concat()).ok()
+        };
+        let endings = store.format.endings().filter(is_log);
+        Ok(endings
+            .filter_map(|ending| name(path, ending).zip(name(old_path, ending)))
+            .collect())
+    }
+
     fn restore_members(&mut self, then: &StorePlace, place: &StorePlace) -> HistoryResult<()> {
         let IntentContext { src, state } = self.sight;
         let no_state = || HistoryError::NoPath(then.path.clone());

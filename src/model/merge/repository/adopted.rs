@@ -177,7 +177,14 @@ impl<'a> AdoptedWork<'a> {
             let updates = added.into_iter().map(|(name, value)| (name, Some(value)));
             let format = self.objects.format;
             let files = self.own.stack(b"").and_then(|stack| {
-                reftable_writer::plan_files(stack, format, updates.collect(), &BTreeMap::new())
+                let objects = std::slice::from_ref(&self.objects);
+                reftable_writer::plan_files(
+                    stack,
+                    format,
+                    updates.collect(),
+                    &BTreeMap::new(),
+                    objects,
+                )
             });
             for (path, bytes) in files.ok_or(RepositoryError::NotHere)? {
                 self.write(&path, bytes);

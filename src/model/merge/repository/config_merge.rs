@@ -166,7 +166,8 @@ fn fits(wanted: &ConfigLine, line: &ConfigLine) -> bool {
     !line.name.is_empty() || meaning(wanted) == meaning(line)
 }
 
-/// Adds the `pending` lines to the last section of their name, in the order of the `sources`.
+/// Adds the `pending` lines to the last section of their name, in the order of the `sources`. An included file can set any
+/// variable, so no line moves above an include, and no include moves above a line.
 fn add_pending<'a>(
     sections: &mut Vec<ConfigSection>,
     mut pending: ConfigUnits<'a>,
@@ -174,22 +175,50 @@ fn add_pending<'a>(
 ) {
     let names = sections.iter().map(|section| section.name.clone());
     let mut positions = BTreeMap::from_iter(names.zip(0..));
-    for source in sources.iter().flat_map(|config| &config.sections) {
-        let units = source.lines.iter();
-        let units = units.filter_map(|line| ConfigUnit::of(&source.name, line));
-        for line in units.filter_map(|unit| pending.remove(&unit)).flatten() {
-            let position = *positions.entry(source.name.clone()).or_insert_with(|| {
-                sections.push(ConfigSection {
-                    name: source.name.clone(),
-                    header: source.header.clone(),
-                    // An empty line ends the header's line.
-                    lines: vec![ConfigLine::default()],
+    for config in sources {
+        let mut last_include = 0;
+        for source in &config.sections {
+            let is_include = source.name == b"include" || source.name.starts_with(b"includeif.");
+            let units = source.lines.iter();
+            let units = units.filter_map(|line| ConfigUnit::of(&source.name, line));
+            let lines = Vec::from_iter(
+                units
+                    .filter_map(|unit| take_lines(&mut pending, unit, source))
+                    .flatten(),
+            );
+
+            let position = positions.get(&source.name).copied();
+            let position = position.filter(|position| !is_include && *position >= last_include);
+            if !lines.is_empty() {
+                let position = position.unwrap_or_else(|| {
+                    sections.push(ConfigSection {
+                        name: source.name.clone(),
+                        header: source.header.clone(),
+                        // An empty line ends the header's line.
+                        lines: vec![ConfigLine::default()],
+                    });
+                    sections.len() - 1
                 });
-                sections.len() - 1
-            });
-            sections[position].lines.push(line.clone());
+                positions.insert(source.name.clone(), position);
+                sections[position].lines.extend(lines.into_iter().cloned());
+            }
+            if is_include {
+                last_include = last_include.max(positions.get(&source.name).copied().unwrap_or(0));
+            }
         }
     }
+}
+
+/// Takes the pending lines of a unit up to the last one that `source` has.
+fn take_lines<'a>(
+    pending: &mut ConfigUnits<'a>,
+    unit: ConfigUnit<'a>,
+    source: &ConfigSection,
+) -> Option<Vec<&'a ConfigLine>> {
+    let lines = pending.get_mut(&unit)?;
+    let is_in_source = |line: &&ConfigLine| source.lines.iter().any(|own| std::ptr::eq(own, *line));
+    let last = lines.iter().rposition(is_in_source)?;
+    Some(lines.drain(..=last).collect())
 }
 
 /// Plans the configuration at `path`, and returns its merged text.
@@ -265,6 +294,15 @@ mod tests {
         let later = "[user]\nname = l\n[core]\nbare\n";
         let result = merged("[core]\nbare\n", later, "[core]\nbare\n[user]\nname = e\n");
         assert_eq!(result, (later.to_owned(), true));
+    }
+
+    #[test]
+    fn a_variable_stays_below_the_include_that_it_overrides() {
+        let base = "[user]\nemail = old\n";
+        let added = "[include]\npath = work\n[user]\nemail = new\n";
+        let later = [base, "[core]\nbare\n"].concat();
+        let result = merged(base, &later, &[base, added].concat());
+        assert_eq!(result, ([&later, added].concat(), false));
     }
 
     #[test]

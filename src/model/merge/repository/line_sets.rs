@@ -24,7 +24,7 @@ pub(super) fn merge(repo: &RepositorySides<'_>, patch: &mut TreePatch) -> Reposi
     merge_set(repo, &alternates, patch, |_, _, _| false)
 }
 
-/// Gives a file the lines of both sides, if both may use objects. A line that one side has removed
+/// Gives a file the lines of both sides, if both may use objects. A line that one side lacks
 /// goes only if `can_remove` allows it, given that side, the line and the side's remaining lines.
 fn merge_set(
     repo: &RepositorySides<'_>,
@@ -36,8 +36,6 @@ fn merge_set(
     {
         return Ok(());
     }
-    let base = repo.base.read(path)?;
-    let in_base = BTreeSet::from_iter(base.lines());
     let texts = for_both(|side| repo.sides[side].read(path))?;
     let in_side = BOTH_SIDES.map(|side| BTreeSet::from_iter(texts[side].lines()));
 
@@ -48,8 +46,7 @@ fn merge_set(
     for side in [later, later.other()] {
         let others = &in_side[side.other()];
         for line in texts[side].lines().filter(|line| seen.insert(*line)) {
-            let is_removed = in_base.contains(line) && !others.contains(line);
-            if !is_removed || !can_remove(side.other(), line, others) {
+            if others.contains(line) || !can_remove(side.other(), line, others) {
                 merged.extend_from_slice(line);
                 merged.push(b'\n');
             }

@@ -25,6 +25,9 @@ const OBJECT_BYTES_MAX: u64 = 32 << 20;
 /// A walk through the history gives up after this many commits.
 const ANCESTORS_MAX: usize = 2_000;
 
+/// Ends the walk through damaged tags that name each other.
+const NESTED_TAGS_MAX: usize = 100;
+
 /// What a commit refers to.
 pub(super) struct RepositoryCommit {
     pub(super) tree: RepositoryObjectId,
@@ -171,6 +174,17 @@ impl<'a> RepositoryObjects<'a> {
 
     fn find_data(&self, id: RepositoryObjectId, kind: ObjectKind) -> Option<Arc<Vec<u8>>> {
         Some(self.find(id).filter(|object| object.kind == kind)?.data)
+    }
+
+    /// Returns the object that an annotated tag names in the end. Returns `None` for any other object.
+    pub(super) fn peel(&self, tag: RepositoryObjectId) -> Option<RepositoryObjectId> {
+        let target_of = |id: &RepositoryObjectId| {
+            let data = self.find_data(*id, ObjectKind::Tag)?;
+            RepositoryObjectId::from_hex(data.lines().next()?.strip_prefix(b"object ")?)
+        };
+        std::iter::successors(target_of(&tag), target_of)
+            .take(NESTED_TAGS_MAX)
+            .last()
     }
 
     pub(super) fn commit(&self, id: RepositoryObjectId) -> Option<RepositoryCommit> {

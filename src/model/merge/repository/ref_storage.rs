@@ -151,7 +151,13 @@ impl RefStorageWriter<'_, '_> {
         let empty = ReftableStack::default();
         let stack = carrier.and_then(|side| self.sides[side].stack(checkout));
         let format = self.repo.objects[0].format;
-        let files = reftable_writer::plan_files(stack.unwrap_or(&empty), format, values, &logs);
+        let files = reftable_writer::plan_files(
+            stack.unwrap_or(&empty),
+            format,
+            values,
+            &logs,
+            &self.repo.objects,
+        );
         let mut files = files.ok_or(RepositoryError::NotHere)?;
         if carrier.is_none() {
             files.push((b"HEAD".to_vec(), UNUSED_HEAD.to_vec()));

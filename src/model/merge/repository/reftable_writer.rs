@@ -10,7 +10,8 @@ use cellfs_storage::git::object_files::{crc32, deflate};
 use data_encoding::HEXLOWER;
 
 use super::directory::join_paths;
-use super::object_ids::GitObjectFormat;
+use super::object_ids::{GitObjectFormat, RepositoryObjectId};
+use super::objects::RepositoryObjects;
 use super::ref_storage::WantedTexts;
 use super::refs::SYMBOLIC_PREFIX;
 use super::reftable::{REFTABLE_DIR, ReftableStack, TABLE_LIST};
@@ -22,12 +23,14 @@ const MESSAGE_BYTES_MAX: usize = 2047;
 type LogRecords = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// Returns the files that give a stack the `values` and the `logs`, by their paths in the checkout.
+/// `objects` has the annotated tags among the values.
 /// Returns `None` if a value is no id of the format, or if the changes exceed one block of 16 MiB.
 pub(super) fn plan_files(
     stack: &ReftableStack,
     format: GitObjectFormat,
     mut values: WantedTexts,
     logs: &WantedTexts,
+    objects: &[RepositoryObjects<'_>],
 ) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     values.retain(|name, value| stack.refs.get(name) != value.as_ref());
     let first = stack.last_update.checked_add(1)?;
@@ -45,7 +48,7 @@ pub(super) fn plan_files(
         values.insert(b"HEAD".to_vec(), stack.refs.get(&b"HEAD"[..]).cloned());
     }
 
-    let table = encode_table(format, [first, last], &values, &records)?;
+    let table = encode_table(format, [first, last], &values, &records, objects)?;
     let suffix = &blake3::hash(&table).to_hex()[..8];
     let name = format!("0x{first:012x}-0x{last:012x}-{suffix}.ref");
     let list = [stack.list.as_slice(), name.as_bytes(), b"\n"].concat();
@@ -113,6 +116,7 @@ fn encode_table(
     updates: [u64; 2],
     values: &WantedTexts,
     logs: &LogRecords,
+    objects: &[RepositoryObjects<'_>],
 ) -> Option<Vec<u8>> {
     let (version, hash_name): (u8, &[u8]) = match format {
         GitObjectFormat::Sha1 => (1, b""),
@@ -122,7 +126,7 @@ fn encode_table(
 
     let mut records = Vec::new();
     for (name, value) in values {
-        encode_ref(name, value.as_deref(), format, &mut records)?;
+        encode_ref(name, value.as_deref(), format, objects, &mut records)?;
     }
     let mut blocks = encode_block(b'r', header_len, &records)?;
 
@@ -174,6 +178,7 @@ fn encode_ref(
     name: &[u8],
     value: Option<&[u8]>,
     format: GitObjectFormat,
+    objects: &[RepositoryObjects<'_>],
     out: &mut Vec<u8>,
 ) -> Option<()> {
     let mut encoded_value = Vec::new();
@@ -181,7 +186,11 @@ fn encode_ref(
         None => 0,
         Some((id, None)) => {
             encoded_value = decode_id(id, format)?;
-            1
+            // git takes a record without the peeled id for proof that the ref is no annotated tag.
+            let id = RepositoryObjectId::from_hex(id)?;
+            let peeled = objects.iter().find_map(|objects| objects.peel(id));
+            encoded_value.extend(peeled.iter().flat_map(RepositoryObjectId::as_slice));
+            1 + u64::from(peeled.is_some())
         }
         Some((_, Some(target))) => {
             write_text(target, &mut encoded_value);

@@ -192,6 +192,14 @@ impl<'a> StoreFinder<'a> {
         Ok(has_several)
     }
 
+    /// Returns whether the state has the directory or the file of a store.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn has_data(&self, store: &StorePlace) -> RecordResult<bool> {
+        Ok(store.path.is_root() || self.at.lookup_path(&store.path.names())?.is_some())
+    }
+
     /// Returns the path of a name in a directory, if the state shows the directory.
     pub(super) fn path_in(
         &mut self,
@@ -334,13 +342,21 @@ impl<'a> StoreFinder<'a> {
             DirectoryMarker::AnyStarting(pattern, start) => {
                 let mut entries = self.at.list(&dir.dirs)?;
                 entries.retain(|entry| matches(pattern, entry.name.as_bytes()));
-                self.any_content(&entries, |bytes| bytes.starts_with(start))
+                // A large document has an ending, which such a file lacks.
+                let may_fit = |entry: &VisibleEntry| {
+                    entry.kind == FileKind::Large && !entry.name.as_bytes().contains(&b'.')
+                };
+                Ok(entries.iter().any(may_fit)
+                    || self.any_content(&entries, |bytes| bytes.starts_with(start))?)
             }
             DirectoryMarker::UnknownGitFormat => {
                 let entries = self.entries_at(&dir.dirs, b"config")?;
                 let configs = entries.iter().map(|entry| self.read(entry));
                 let configs = configs.collect::<RecordResult<Vec<_>>>()?;
-                let mut texts = configs.iter().map(|config| config.as_slice()).filter(|text| !text.is_empty());
+                let mut texts = configs
+                    .iter()
+                    .map(|config| config.as_slice())
+                    .filter(|text| !text.is_empty());
                 Ok(name_different_hashes(texts.clone()) || texts.any(names_unknown_format))
             }
         }

@@ -84,6 +84,20 @@ pub(super) static DECLARED_FILE: StoreFormat = StoreFormat {
     },
 };
 
+/// A SQLite database that one side has renamed while another wrote its log. SQLite has rules of its own for all else.
+pub(super) static RENAMED_SQLITE: StoreFormat = StoreFormat {
+    id: "sqlite",
+    noun: "SQLite database",
+    shape: StoreShape::File {
+        markers: &[],
+        logs: &["-wal"],
+        uncounted: &["-shm"],
+    },
+};
+
+/// The pattern of LevelDB's logs.
+const NUMBERED_LOG: &str = "[0-9][0-9][0-9][0-9][0-9]*[0-9].log";
+
 /// The formats that need no attribute. The first row that fits a file wins.
 pub(super) static FORMATS: [StoreFormat; 11] = [
     StoreFormat {
@@ -97,7 +111,7 @@ pub(super) static FORMATS: [StoreFormat; 11] = [
                 "MANIFEST-[0-9]*",
                 "OPTIONS-[0-9]*",
                 "IDENTITY",
-                "[0-9][0-9][0-9][0-9][0-9]*[0-9].log",
+                NUMBERED_LOG,
                 "[0-9]*[0-9].ldb",
                 "[0-9]*[0-9].sst",
                 "[0-9]*[0-9].blob",
@@ -105,6 +119,9 @@ pub(super) static FORMATS: [StoreFormat; 11] = [
                 "LOCK",
                 "LOG",
                 "LOG.old*",
+                "[wW][aA][lL]",
+                "wal_dir",
+                "blob_dir",
             ],
             uncounted: &["LOCK", "LOG", "LOG.old*"],
         },
@@ -213,6 +230,7 @@ pub(super) static FORMATS: [StoreFormat; 11] = [
             markers: &[
                 DirectoryMarker::Entry("data"),
                 DirectoryMarker::Starting("config", b"[repository]"),
+                DirectoryMarker::AnyStarting("hints.[0-9]*", b""),
             ],
             members: &[
                 "config",
@@ -277,7 +295,7 @@ pub(super) static FORMATS: [StoreFormat; 11] = [
         noun: "LMDB database",
         shape: StoreShape::File {
             markers: &[&[
-                FileMarker::Named(&["*.mdb", "*.lmdb"]),
+                FileMarker::Named(&["*.mdb", "*.lmdb", "*.db"]),
                 FileMarker::Beside("-lock"),
             ]],
             logs: &[],
@@ -285,6 +303,33 @@ pub(super) static FORMATS: [StoreFormat; 11] = [
         },
     },
 ];
+
+/// The locks that programs remove when they end, each with the id of its format.
+const SESSION_LOCKS: [(&str, &str); 5] = [
+    ("postgresql", "postmaster.pid"),
+    ("mercurial", "wlock"),
+    ("mercurial", "store/lock"),
+    ("borg", "lock.exclusive"),
+    ("git", "**/*.lock"),
+];
+
+/// Returns the file that a store has beside a log of this name. Rules for local paths often match such logs.
+#[must_use]
+pub fn owner_of_log(name: &[u8]) -> Option<LogOwner<'_>> {
+    if matches(NUMBERED_LOG, name) {
+        return Some(LogOwner::Marker(b"CURRENT"));
+    }
+    name.strip_suffix(b".wal").map(LogOwner::OpenFile)
+}
+
+/// The file that shows a name in the same directory to be the log of a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogOwner<'a> {
+    /// The file only has to exist.
+    Marker(&'static [u8]),
+    /// The program has the file open for writing.
+    OpenFile(&'a [u8]),
+}
 
 pub(super) fn matches(pattern: &str, text: &[u8]) -> bool {
     let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
@@ -299,8 +344,8 @@ impl StoreFormat {
     /// Returns the row with this id. A later release may have written an id that this one lacks.
     #[must_use]
     pub fn find(id: &str) -> Option<&'static Self> {
-        let declared = [&DECLARED_DIRECTORY, &DECLARED_FILE];
-        FORMATS.iter().chain(declared).find(|row| row.id == id)
+        let others = [&DECLARED_DIRECTORY, &DECLARED_FILE, &RENAMED_SQLITE];
+        FORMATS.iter().chain(others).find(|row| row.id == id)
     }
 
     /// Returns whether a store of this format is a directory, rather than a file with its logs.
@@ -309,8 +354,22 @@ impl StoreFormat {
         matches!(self.shape, StoreShape::Directory { .. })
     }
 
+    /// Returns whether a member with this key exists only while a program uses the store. Such a program need not have a
+    /// file open.
+    #[must_use]
+    pub fn is_session_lock(&self, key: &[u8]) -> bool {
+        let mut locks = SESSION_LOCKS.iter();
+        locks.any(|(id, pattern)| *id == self.id && matches(pattern, key))
+    }
+
+    /// Returns whether a symbolic link among the data stands for data of the store that lies elsewhere.
+    #[must_use]
+    pub fn follows_links(&self) -> bool {
+        !matches!(self.shape, StoreShape::Directory { members: ["*"], .. })
+    }
+
     /// Lists the endings that the members of a file add to its name. The empty ending comes last.
-    pub(super) fn endings(&self) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn endings(&self) -> impl Iterator<Item = &'static str> {
         let (logs, uncounted): (&[_], &[_]) = match self.shape {
             StoreShape::Directory { .. } => (&[], &[]),
             StoreShape::File {
@@ -322,7 +381,7 @@ impl StoreFormat {
 
     /// Returns the part of a file in a store, or `None` if the file is no member. `key` is the path below the
     /// store's directory, or the ending after the name of the store's file.
-    pub(super) fn part_of(&self, key: &[u8]) -> Option<MemberPart> {
+    pub(crate) fn part_of(&self, key: &[u8]) -> Option<MemberPart> {
         let is_uncounted = match self.shape {
             StoreShape::Directory {
                 members, uncounted, ..

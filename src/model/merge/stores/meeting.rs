@@ -7,149 +7,20 @@
 use std::collections::BTreeMap;
 
 use cellfs_base::format::MergeRules;
-use cellfs_base::id::Oid;
+use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
 
 use super::contents::StoreContents;
-use super::finder::{StoreFinder, StorePlace};
-use super::formats::{MemberPart, StoreFormat};
-use super::note::{StoreIdentity, UnsettledStore, read_noted};
+use super::differences::{ChangedNames, StoresByPath};
+use super::finder::StoreFinder;
+use super::formats::StoreFormat;
+use super::note::{StoreIdentity, StoreNote, UnsettledStore};
 use super::sides::{SideCandidate, describe_sides, keep_latest};
 use crate::merge::intent::IntentContext;
+use crate::record::RecordResult;
 use crate::record::commit::{self, RecordCommit};
 use crate::record::draft::DotResolver;
-use crate::record::model::Record;
-use crate::record::state::{NameEntry, RecordState};
-use crate::record::{RecordResult, RecordStore};
-
-/// Stores by their paths in the later of two states.
-type StoresByPath = BTreeMap<VolumePath, StoreIdentity>;
-
-/// The names of the files whose content or place differs between two states.
-#[derive(Debug, Default)]
-struct ChangedNames {
-    /// The names in the later state.
-    present: Vec<NameEntry>,
-    /// The names that only the earlier state has.
-    lost: Vec<NameEntry>,
-}
-
-impl ChangedNames {
-    fn between(old: IntentContext<'_>, new: IntentContext<'_>) -> RecordResult<Self> {
-        let names = |at: IntentContext<'_>, record: Option<&Record>| match record {
-            Some(record) => at.state.name_entries(at.src, record),
-            None => Ok(Vec::new()),
-        };
-        let mut changed = Self::default();
-        let roots = [old.state.ids, new.state.ids];
-        new.src.visit_changed(roots, |_, before, after| {
-            let has_same_versions =
-                before.map(Record::visible_versions) == after.map(Record::visible_versions);
-            let mut before = names(old, before)?;
-            let after = names(new, after)?;
-            if !has_same_versions || before != after {
-                before.retain(|name| !after.contains(name));
-                changed.lost.extend(before);
-                changed.present.extend(after);
-            }
-            Ok(())
-        })?;
-        Ok(changed)
-    }
-
-    /// Finds the stores whose data has a name of the later state.
-    fn find_written(&self, new: &mut StoreFinder<'_>) -> RecordResult<StoresByPath> {
-        let mut stores = StoresByPath::new();
-        for name in &self.present {
-            if let Some((place, _)) = find_data(new, name)?
-                && !stores.contains_key(&place.path)
-            {
-                stores.insert(place.path.clone(), StoreIdentity::of(new.at, &place)?);
-            }
-        }
-        Ok(stores)
-    }
-
-    /// Finds the stores whose data has lost a name.
-    fn find_reduced(
-        &self,
-        old: IntentContext<'_>,
-        new: &mut StoreFinder<'_>,
-    ) -> RecordResult<ReducedStores> {
-        let mut old_finder = StoreFinder::new(old);
-        let mut by_old_path = BTreeMap::new();
-        for name in &self.lost {
-            if let Some((place, path)) = find_data(&mut old_finder, name)? {
-                by_old_path
-                    .entry(place.path.clone())
-                    .or_insert((place, path));
-            }
-        }
-
-        let mut reduced = ReducedStores::default();
-        for (place, member) in by_old_path.into_values() {
-            let identity = StoreIdentity::of(old, &place)?.follow(new.at)?;
-            let moved = StorePlace {
-                format: place.format,
-                path: identity.path(),
-            };
-            let member = place.key_of(&member).and_then(|key| moved.path_of(key));
-            match member
-                .map(|path| new.store_of(&path))
-                .transpose()?
-                .flatten()
-            {
-                Some(store) => {
-                    let identity = StoreIdentity::of(new.at, &store)?;
-                    reduced.recognized.insert(store.path, identity)
-                }
-                None => reduced.unrecognized.insert(moved.path, identity),
-            };
-        }
-        Ok(reduced)
-    }
-}
-
-/// The stores from which files have gone.
-#[derive(Debug, Default)]
-struct ReducedStores {
-    recognized: StoresByPath,
-    /// The stores that have lost their markers too.
-    unrecognized: StoresByPath,
-}
-
-/// Returns the store and the path of a name, if the name is data of a store.
-fn find_data(
-    finder: &mut StoreFinder<'_>,
-    name: &NameEntry,
-) -> RecordResult<Option<(StorePlace, VolumePath)>> {
-    let Some(path) = finder.path_in(name.parent, &name.name)? else {
-        return Ok(None);
-    };
-    let store = finder.store_of(&path)?;
-    let store = store.filter(|store| store.part_of(&path) == Some(MemberPart::Data));
-    Ok(store.map(|store| (store, path)))
-}
-
-/// Lists the stores whose data differs between two states, at their paths in `old`.
-///
-/// # Errors
-/// Fails if a state cannot be read.
-pub fn find_changed(
-    src: RecordStore<'_>,
-    old: &RecordState,
-    new: &RecordState,
-) -> RecordResult<Vec<StoreIdentity>> {
-    let [old, new] = [old, new].map(|state| IntentContext { src, state });
-    let names = ChangedNames::between(old, new)?;
-    let mut finder = StoreFinder::new(new);
-    let mut stores = names.find_written(&mut finder)?;
-    let reduced = names.find_reduced(old, &mut finder)?;
-    stores.extend(reduced.recognized);
-    stores.extend(reduced.unrecognized);
-    stores.values().map(|store| store.follow(old)).collect()
-}
 
 /// The heads of a view, and the state in which they meet.
 pub struct StoreMeeting<'a> {
@@ -170,6 +41,30 @@ struct ExaminedStore {
     identity: StoreIdentity,
     /// For each head, its entries for the store. A move can bring two entries to one path.
     noted: Vec<Vec<UnsettledStore>>,
+    /// For each head, a commit whose effect on the store the files do not show.
+    unshown: Vec<Option<Dot>>,
+}
+
+/// The stores that a meeting has to judge, by their paths in the join.
+#[derive(Debug)]
+struct ExaminedStores {
+    by_path: BTreeMap<VolumePath, ExaminedStore>,
+    head_count: usize,
+}
+
+impl ExaminedStores {
+    fn add(&mut self, identity: StoreIdentity) -> &mut ExaminedStore {
+        let store = self
+            .by_path
+            .entry(identity.path())
+            .or_insert_with(|| ExaminedStore {
+                identity: identity.clone(),
+                noted: vec![Vec::new(); self.head_count],
+                unshown: vec![None; self.head_count],
+            });
+        store.identity.ids.extend(identity.ids);
+        store
+    }
 }
 
 impl<'a> StoreMeeting<'a> {
@@ -210,44 +105,72 @@ impl<'a> StoreMeeting<'a> {
     /// # Errors
     /// Fails if a state or a note cannot be read.
     pub fn list_unsettled(&self) -> RecordResult<Vec<UnsettledStore>> {
-        let mut stores = BTreeMap::<VolumePath, ExaminedStore>::new();
-        let mut add = |identity: StoreIdentity, noted: Option<(usize, UnsettledStore)>| {
-            let store = stores
-                .entry(identity.path())
-                .or_insert_with(|| ExaminedStore {
-                    identity: identity.clone(),
-                    noted: vec![Vec::new(); self.heads.len()],
-                });
-            store.identity.ids.extend(identity.ids);
-            if let Some((position, entry)) = noted {
-                store.noted[position].push(entry);
-            }
+        let mut stores = ExaminedStores {
+            by_path: BTreeMap::new(),
+            head_count: self.heads.len(),
         };
-        for (position, head) in self.heads.iter().enumerate() {
-            for entry in read_noted(self.state_of(head))? {
-                add(entry.identity.follow(self.joined)?, Some((position, entry)));
-            }
-        }
-        for identity in self.find_contested()?.into_values() {
-            add(identity, None);
+        self.add_notes(&mut stores)?;
+        if self.heads.len() > 1 {
+            self.add_contested(&mut stores)?;
         }
 
         let mut unsettled = Vec::new();
-        for store in stores.into_values() {
+        for store in stores.by_path.into_values() {
             unsettled.extend(self.judge(store)?);
         }
         Ok(unsettled)
     }
 
-    /// Finds the stores that may differ from those of every head.
-    fn find_contested(&self) -> RecordResult<StoresByPath> {
-        if self.heads.len() < 2 {
-            return Ok(StoresByPath::new());
+    fn is_seen_by_all(&self, dot: Dot) -> bool {
+        self.heads.iter().all(|commit| commit.head.has_seen(dot))
+    }
+
+    /// Adds the stores that the heads list, and those that two people have settled without knowing of each other.
+    fn add_notes(&self, stores: &mut ExaminedStores) -> RecordResult<()> {
+        let mut settlements = Vec::new();
+        for (position, head) in self.heads.iter().enumerate() {
+            let note = StoreNote::read(self.state_of(head))?;
+            for entry in note.unsettled {
+                let identity = entry
+                    .identity
+                    .follow(self.state_of(head))?
+                    .follow(self.joined)?;
+                stores.add(identity).noted[position].push(entry);
+            }
+            for settlement in note.settlements {
+                let dot = settlement.stamp.map(|stamp| stamp.dot());
+                if let Some(dot) = dot.filter(|dot| !self.is_seen_by_all(*dot)) {
+                    settlements.push((position, dot, settlement.identity.follow(self.joined)?));
+                }
+            }
         }
+
+        // The settlements of a head are sorted latest first, and the latest one is to count.
+        for (position, dot, identity) in settlements.iter().rev() {
+            let has_rival = settlements.iter().any(|(other, other_dot, other_store)| {
+                other_store.path == identity.path
+                    && !self.heads[*other].head.has_seen(*dot)
+                    && !self.heads[*position].head.has_seen(*other_dot)
+            });
+            if has_rival {
+                stores.add(identity.clone()).unshown[*position] = Some(*dot);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the stores that may differ from those of every head, and those that have moved away from a new log.
+    fn add_contested(&self, stores: &mut ExaminedStores) -> RecordResult<()> {
         let mut differences = Vec::new();
-        for head in &self.heads {
+        for (position, head) in self.heads.iter().enumerate() {
             let old = self.state_of(head);
-            differences.push((old, ChangedNames::between(old, self.joined)?));
+            let names = ChangedNames::between(old, self.joined)?;
+            for (identity, written) in names.find_stranded_logs(old, self.joined)? {
+                if !self.is_seen_by_all(written) {
+                    stores.add(identity).unshown[position] = Some(written);
+                }
+            }
+            differences.push((old, names));
         }
         // Most merges touch no store, which the shortest list shows soonest.
         differences.sort_by_key(|(_, names)| names.present.len());
@@ -269,12 +192,19 @@ impl<'a> StoreMeeting<'a> {
             common = Some(stores);
         }
         unrecognized.extend(common.into_iter().flatten());
-        Ok(unrecognized)
+        for identity in unrecognized.into_values() {
+            stores.add(identity);
+        }
+        Ok(())
     }
 
     /// Returns the entry of a store, unless the store is in a state that a program or a person has chosen.
     fn judge(&self, store: ExaminedStore) -> RecordResult<Option<UnsettledStore>> {
-        let ExaminedStore { identity, noted } = store;
+        let ExaminedStore {
+            identity,
+            noted,
+            unshown,
+        } = store;
         let first = noted.iter().flatten().next();
         let is_same_everywhere = noted.iter().all(|own| {
             matches!(&own[..], [only] if Some(&only.sides) == first.map(|first| &first.sides))
@@ -287,10 +217,16 @@ impl<'a> StoreMeeting<'a> {
             }));
         };
 
-        let offered = self.collect_candidates(&identity, place.format, &noted)?;
+        let offered = self.collect_candidates(&identity, place.format, &noted, &unshown)?;
         let mixture = StoreContents::read(self.joined, &place)?.fingerprint();
         let is_whole = |head: &SideCandidate| head.fingerprint() == Some(mixture);
-        if offered.noted.is_empty() && offered.whole.iter().any(is_whole) {
+        let covers = |head: &SideCandidate, other: &SideCandidate| {
+            other.side.known_after.is_none() || is_whole(other) || other.is_known_to(head)
+        };
+        let is_chosen = |head: &SideCandidate| {
+            is_whole(head) && offered.whole.iter().all(|other| covers(head, other))
+        };
+        if offered.noted.is_empty() && offered.whole.iter().any(is_chosen) {
             return Ok(None);
         }
         let latest = keep_latest([offered.noted, offered.whole, offered.settled].concat());
@@ -306,13 +242,15 @@ impl<'a> StoreMeeting<'a> {
         identity: &StoreIdentity,
         format: &'static StoreFormat,
         noted: &[Vec<UnsettledStore>],
+        unshown: &[Option<Dot>],
     ) -> RecordResult<OfferedStates> {
         let src = self.joined.src;
         let mut offered = OfferedStates::default();
         let mut mixed = Vec::new();
-        for (head, entries) in self.heads.iter().zip(noted) {
-            let own = SideCandidate::of_commit(src, head, identity, format)?;
+        for ((head, entries), unshown) in self.heads.iter().zip(noted).zip(unshown) {
+            let mut own = SideCandidate::of_commit(src, head, identity, format)?;
             if entries.is_empty() {
+                own.side.known_after = *unshown;
                 offered.whole.push(own);
             } else {
                 mixed.push((own, entries));
@@ -341,7 +279,7 @@ impl<'a> StoreMeeting<'a> {
     }
 
     /// Returns the entry for a store that a program had open in the commits `earlier`, and has changed in the commit
-    /// `dot` on these heads. Returns `None` if the heads have the data that the program had.
+    /// `dot` on these heads. `node` and `name` are its author. Returns `None` if the heads have the data that the program had.
     ///
     /// # Errors
     /// Fails if a state cannot be read.
@@ -350,6 +288,8 @@ impl<'a> StoreMeeting<'a> {
         identity: &StoreIdentity,
         earlier: &[Oid],
         dot: Dot,
+        node: NodeId,
+ name: &str,
     ) -> RecordResult<Option<UnsettledStore>> {
         let src = self.joined.src;
         let identity = identity.follow(self.joined)?;
@@ -372,11 +312,16 @@ impl<'a> StoreMeeting<'a> {
             return Ok(None);
         }
         for candidate in &mut own {
-            candidate.side.overtaken_in = Some(dot);
+            candidate.side.known_after = Some(dot);
         }
         sides.extend(own);
+        let mut sides = describe_sides(src, self.dots, &sides)?;
+        for side in sides.iter_mut().filter(|side| side.known_after.is_some()) {
+            side.node = node;
+            name.clone_into(&mut side.name);
+        }
         Ok(Some(UnsettledStore {
-            sides: describe_sides(src, self.dots, &sides)?,
+            sides,
             identity,
             mixture: None,
         }))

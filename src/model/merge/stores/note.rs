@@ -18,8 +18,10 @@ use crate::record::change::RecordChange;
 use crate::record::model::oid_bytes;
 use crate::record::ref_markers::UNSETTLED_STORES;
 use crate::record::removal::{put_note, read_notes};
-use crate::record::state::RecordState;
 use crate::record::{RecordResult, RecordStore, commit};
+
+/// The most settlements that a note passes on.
+const SETTLEMENTS_MAX: usize = 256;
 
 /// The state that one side had given a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,8 +41,8 @@ pub struct StoreSide {
     pub changed: Stamp,
     /// Whether the state is a mixture that had been changed on one node while a person settled it on another.
     pub is_mixture: bool,
-    /// Set if a program had this state open while a later one arrived. The program wrote on in that commit.
-    pub overtaken_in: Option<Dot>,
+    /// Set if the files do not show all that this side has done. Only a state that has seen this commit knows the side.
+    pub known_after: Option<Dot>,
 }
 
 impl StoreSide {
@@ -150,51 +152,72 @@ pub struct UnsettledStore {
     pub mixture: Option<StoreFingerprint>,
 }
 
-/// Lists the stores in the notes of a state, at their paths in that state.
-pub(super) fn read_noted(at: IntentContext<'_>) -> RecordResult<Vec<UnsettledStore>> {
-    let mut stores = read_stored(at.src, at.state)?.concat();
-    for store in &mut stores {
-        store.identity = store.identity.follow(at)?;
+/// A person's choice of a store's state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoreSettlement {
+    pub(super) identity: StoreIdentity,
+    /// The commit. A stored note has `None` for the commit that has written the note.
+    pub(super) stamp: Option<Stamp>,
+}
+
+/// The content of a note.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct StoreNote {
+    pub(super) unsettled: Vec<UnsettledStore>,
+    /// The latest settlements, by which two different choices of one store are found.
+    pub(super) settlements: Vec<StoreSettlement>,
+}
+
+impl StoreNote {
+    /// Reads all notes of a state as one.
+    pub(super) fn read(at: IntentContext<'_>) -> RecordResult<Self> {
+        let refs = at.state.refs(at.src)?;
+        let values = refs.values(UNSETTLED_STORES).iter().copied().collect();
+        let mut all = Self::default();
+        for (value, note) in read_notes::<Self>(at.src.objs, values)? {
+            all.unsettled.extend(note.unsettled);
+            for mut settlement in note.settlements {
+                settlement.stamp.get_or_insert(value.stamp);
+                all.settlements.push(settlement);
+            }
+        }
+        all.settlements
+            .sort_by_key(|settlement| std::cmp::Reverse(settlement.stamp));
+        all.settlements.dedup();
+        all.settlements.truncate(SETTLEMENTS_MAX);
+        Ok(all)
     }
-    Ok(stores)
 }
 
-fn read_stored(
-    src: RecordStore<'_>,
-    state: &RecordState,
-) -> RecordResult<Vec<Vec<UnsettledStore>>> {
-    let refs = state.refs(src)?;
-    let values = refs.values(UNSETTLED_STORES).iter().copied().collect();
-    let notes = read_notes(src.objs, values)?;
-    Ok(notes.into_iter().map(|(_, stores)| stores).collect())
-}
-
-/// Returns whether a state has exactly `stores` in its note.
+/// Returns whether a state has exactly `stores` in its only note.
 ///
 /// # Errors
 /// Fails if the state or a note cannot be read.
 pub fn has_noted(at: IntentContext<'_>, stores: &[UnsettledStore]) -> RecordResult<bool> {
-    Ok(match read_stored(at.src, at.state)?.as_slice() {
-        [] => stores.is_empty(),
-        [only] => only == stores,
-        _ => false,
-    })
+    let is_single = at.state.refs(at.src)?.values(UNSETTLED_STORES).len() <= 1;
+    Ok(is_single && StoreNote::read(at)?.unsettled == stores)
 }
 
-/// Stores a note, and returns the change that makes it the only one.
+/// Stores a note, and returns the change that makes it the only one. `settled` is the store that the commit settles.
 ///
 /// # Errors
 /// Fails if the state cannot be read, or if the object store fails.
-pub fn note_stores(at: IntentContext<'_>, stores: &[UnsettledStore]) -> RecordResult<RecordChange> {
-    let sides = stores.iter().flat_map(|store| &store.sides);
-    let time_ms = sides.map(|side| side.changed.hlc.wall_ms()).max();
-    let note = put_note(
-        at.src.objs,
-        &stores,
-        BTreeSet::new(),
-        None,
-        time_ms.unwrap_or(0),
-    )?;
-    let refs = at.state.refs(at.src)?;
-    Ok(refs.replace_all(UNSETTLED_STORES, Some(note)))
+pub fn note_stores(
+    at: IntentContext<'_>,
+    stores: &[UnsettledStore],
+    settled: Option<StoreIdentity>,
+) -> RecordResult<RecordChange> {
+    let mut note = StoreNote::read(at)?;
+    note.unsettled = stores.to_vec();
+    let settlement = settled.map(|identity| StoreSettlement {
+        identity,
+        stamp: None,
+    });
+    note.settlements.extend(settlement);
+
+    let id = put_note(at.src.objs, &note, BTreeSet::new(), None, 0)?;
+    Ok(at
+        .state
+        .refs(at.src)?
+        .replace_all(UNSETTLED_STORES, Some(id)))
 }

@@ -58,7 +58,7 @@ impl SideCandidate {
             name: String::new(),
             changed: commit.head.stamp,
             is_mixture: false,
-            overtaken_in: None,
+            known_after: None,
         };
         let contents = StoreContents::read(at, &side.place(format))?;
         Ok(Self {
@@ -97,7 +97,7 @@ impl SideCandidate {
 
     /// Returns whether `other` knows all that this side has done to the store.
     pub(super) fn is_known_to(&self, other: &Self) -> bool {
-        if let Some(dot) = self.side.overtaken_in {
+        if let Some(dot) = self.side.known_after {
             return other.has_seen(dot);
         }
         let has_no_news = match (&self.state, &other.state) {
@@ -127,9 +127,7 @@ impl SideCandidate {
         let Some(state) = self.state.as_ref().filter(|_| !self.is_noted) else {
             return Ok(side);
         };
-        let is_news = |dot: Dot| {
-            side.overtaken_in.is_some() || others.iter().any(|other| !other.has_seen(dot))
-        };
+        let is_news = |dot: Dot| others.iter().any(|other| !other.has_seen(dot));
         let written = state.contents.data().filter_map(|member| {
             let dot = member
                 .dots()
@@ -139,7 +137,9 @@ impl SideCandidate {
             Some((member.entry.kind != FileKind::Dir, member.entry.mtime, dot))
         });
         let mut author = commit::decode(src.objs, &side.commit)?;
-        if let Some((_, _, dot)) = written.max()
+        if let Some(dot) = side
+            .known_after
+            .or_else(|| written.max().map(|(_, _, dot)| dot))
             && let Some(id) = dots.record_commit(dot)?
         {
             // After a cut, the search can end at another node's commit.

@@ -1,6 +1,7 @@
-//! Warns of the stores that two sides have changed, until a person settles them. Blocks.
+//! Warns of the stores that two sides have changed, and of those that are partly local. Blocks.
 
 use cellfs_volume::Volume;
+use cellfs_volume::committing::stores::find_local_data;
 use cellfs_volume::fs::history_tip;
 
 use super::VolumeService;
@@ -27,7 +28,8 @@ impl VolumeService {
         for store in stores.iter().take(NAMED_MAX) {
             warnings.push(format!(
                 "volume {name}: several nodes have changed the {} /{} at the same time, so do not use it until it is \
-                 settled; see: cellfs conflicts. If this happens again, let the nodes take turns with: cellfs order",
+                 settled; see: cellfs conflicts --volume {name}. If this happens again, cellfs order makes the nodes \
+                 take turns, unless the program maps its files into memory",
                 store.identity.widest_format().noun,
                 store.identity.path()
             ));
@@ -38,6 +40,15 @@ impl VolumeService {
                 stores.len() - NAMED_MAX
             ));
         }
+
+        let divided = find_local_data(volume).into_iter().flatten();
+        warnings.extend(divided.take(NAMED_MAX).map(|(path, store)| {
+            format!(
+                "volume {name}: {path} stays on this node, so the other nodes have only a part of the {} /{}, and must \
+                 not use it. Let .cellfsignore name all of it or none of it",
+                store.format.noun, store.path
+            )
+        }));
         warnings
     }
 }

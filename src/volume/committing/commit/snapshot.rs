@@ -56,7 +56,7 @@ pub(crate) fn take_batch(
         idle_databases: databases.idle,
         detached: false,
         leases,
-        overtaken_stores: table.list_overtaken_stores(),
+        stores: table.gather_store_evidence(),
     };
     let view = table.view.clone();
     let sight = IntentContext {

@@ -210,6 +210,28 @@ fn one_of_several_files_of_a_store_does_not_fall_back() {
     assert_eq!(pair.converge()["/store/table"], large(2));
 }
 
+#[test]
+fn a_log_beside_the_earlier_version_of_its_database_makes_the_store_unsettled() {
+    let pair = DesktopAndLaptop::sharing(&[("app.db", &large(1))]);
+    crate::committing::rule_switch::commit(&pair.desktop, MergeRules::LATEST).unwrap();
+    save(&pair.desktop, "app.db", &large(2));
+    pair.send_commits();
+    pair.cut_link();
+    assert_eq!(pair.shows("app.db"), with(&large(1)));
+    save(&pair.laptop, "app.db.wal", b"rows");
+    pair.converge();
+    let stores = pair
+        .desktop
+        .store()
+        .list_unsettled(&pair.desktop.view())
+        .unwrap();
+    let names = stores
+        .iter()
+        .flat_map(|store| &store.sides)
+        .map(|side| side.name.as_str());
+    assert_eq!(Vec::from_iter(names), ["n2", "n1"]);
+}
+
 /// Returns a pair whose laptop has version 1 of `talk`, and only the name of version 2.
 fn half_arrived_talk() -> DesktopAndLaptop {
     let pair = DesktopAndLaptop::sharing(&[("talk", &large(1))]);

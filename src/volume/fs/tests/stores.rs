@@ -179,12 +179,13 @@ fn only_changes_of_one_stores_data_on_both_sides_make_an_entry() {
         "r/db/uuid=",
         "r/conf/authz=",
     ];
-    let borg = ["r/config=[repository]", "r/data/0/0=", "r/README="];
+    let borg = ["r/config=[repository]", "r/data/0/0=", "r/hints.1="];
     let git = |config| ["g/HEAD=ref: refs/heads/main", "g/objects/info/x=", config];
     let unknown =
         git("g/config=[core]\nrepositoryformatversion = 1\n[extensions]\nfuture = true\n");
     let known = git("g/config=[core]\nrepositoryformatversion = 0\n");
-    let sha256 = git("g/config=[core]\nrepositoryformatversion = 1\n[extensions]\nobjectformat = sha256\n");
+    let sha256 =
+        git("g/config=[core]\nrepositoryformatversion = 1\n[extensions]\nobjectformat = sha256\n");
     let nested = [".gitattributes=v store", "v/db/CURRENT=MANIFEST-1"];
     let exempt = [".gitattributes=db -store", LEVELDB[0]];
     #[rustfmt::skip]
@@ -328,6 +329,57 @@ fn settlements_at_the_same_time_conflict_only_if_they_differ() {
             cell.meet();
             assert_eq!(cell.listed().len(), conflicts, "{choice}");
         }
+    }
+}
+
+#[test]
+fn a_choice_that_changes_no_file_still_conflicts_with_another() {
+    let cell = changed_apart();
+    let [a, b, c] = &cell.nodes[..] else { panic!() };
+    cell.meet();
+    settle(a, None);
+    take(b, "n2");
+    change(c, &["unrelated="]);
+    pull(c.volume(), a.volume());
+    change(a, &["further="]);
+    cell.meet();
+    assert_eq!(cell.listed(), ["v: declared-directory n1 n2"]);
+    take(c, "n1");
+    cell.meet();
+    assert_eq!(cell.listed(), [""; 0]);
+    assert_eq!(files_of(b)[3..], ["v/a=first", "v/b=second"]);
+}
+
+#[test]
+fn a_database_that_is_renamed_away_from_a_new_log_is_listed() {
+    for (ending, format) in [(".wal", "duckdb"), ("-wal", "sqlite")] {
+        let cell = StoreTestCell::new(2, &["old=\0database"]);
+        let [a, b] = &cell.nodes[..] else { panic!() };
+        change(a, &["old>new"]);
+        change(b, &[&format!("old{ending}=\0rows")]);
+        cell.meet();
+        assert_eq!(cell.listed(), [format!("new: {format} n1 n2")]);
+        take(a, "n2");
+        cell.meet();
+        assert_eq!(cell.listed(), [""; 0]);
+        assert_eq!(get(b, &format!("new{ending}")), "\0rows");
+    }
+}
+
+#[test]
+fn settling_a_store_leaves_its_hard_links_elsewhere_alone() {
+    for is_original_inside in [false, true] {
+        let cell = changed_apart();
+        let [a, _, _] = &cell.nodes[..] else { panic!() };
+        cell.meet();
+        if is_original_inside {
+            a.link(walk(a, "v/b"), ROOT_INO, b"backup").unwrap();
+        } else {
+            change(a, &["v/b>backup"]);
+            a.link(walk(a, "backup"), walk(a, "v"), b"b").unwrap();
+        }
+        take(a, "n1");
+        assert_eq!(files_of(a)[1..], ["backup=second", "v/a=first", "v/b=base"]);
     }
 }
 
