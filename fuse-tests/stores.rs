@@ -391,3 +391,23 @@ fn a_store_is_not_replaced_under_a_lock_or_without_the_data_behind_a_link() {
     resolve(&a, "pg", a.name()).expect("settled");
     b.wait_for("pg/global/pg_control", "a");
 }
+
+#[needs::fuse]
+#[test]
+fn a_side_is_not_taken_while_a_local_file_is_in_its_way() {
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    a.write(".gitattributes", "vault store\n");
+    a.write(".cellfsignore", "*.local\n");
+    fs::create_dir(a.at("vault")).expect("created");
+    work_apart(&a, &b, || {
+        fs::create_dir(a.at("vault/index")).expect("created");
+        a.write("vault/index/notes.local", "local");
+        b.write("vault/index", "file");
+    });
+    let refusal = resolve(&a, "vault", b.name()).expect_err("the directory must stay");
+    assert!(refusal.contains("vault/index/notes.local"), "{refusal}");
+    fs::remove_file(a.at("vault/index/notes.local")).expect("removed");
+    resolve(&a, "vault", b.name()).expect("settled");
+    assert_eq!(a.read("vault/index"), "file");
+}

@@ -132,6 +132,35 @@ fn check_side(
     Ok(large)
 }
 
+/// Refuses a side that has data at a local path, or a file in the place of a directory above one.
+fn refuse_local_obstacle(
+    history: &VolumeHistory,
+    place: &StorePlace,
+    side: &StoreSide,
+    local_paths: &[VolumePath],
+) -> CommandResult<()> {
+    let inside = local_paths
+        .iter()
+        .filter(|path| place.part_of(path).is_some());
+    let inside = Vec::from_iter(inside);
+    let contents = history
+        .side_contents(side, place.format)?
+        .unwrap_or_default();
+    for member in contents.data() {
+        let path = place.path_of(&member.key).unwrap_or_default();
+        let is_dir = member.entry.kind == FileKind::Dir;
+        let is_in_way =
+            |local: &&&VolumePath| ***local == path || !is_dir && local.starts_with(&path);
+        if let Some(local) = inside.iter().find(is_in_way) {
+            let what = format!(
+                "the local entry {local} is in the way of that side, so nothing was changed"
+            );
+            return Err(CommandError::failed(what).hint("move it out of the store, and try again"));
+        }
+    }
+    Ok(())
+}
+
 fn find_loss(volume: &Volume, kind: FileKind, blob: Oid) -> Option<SkipReason> {
     if !kind.has_bytes() {
         None
@@ -282,6 +311,7 @@ fn commit_choice(
         // A purge can have arrived since the first check.
         if let Some(side) = &side {
             check_side(&own, &history, &place, side)?;
+            refuse_local_obstacle(&history, &place, side, &local_paths)?;
         }
 
         let choice = StoreChoice {

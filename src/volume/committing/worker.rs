@@ -534,7 +534,12 @@ impl CommitWriter for VolumeWorker<'_> {
         self.last_checkpoint = None;
         let coverage = JournalCoverage::of(self.volume.lock().last_committed.as_ref());
         let context = self.volume.store.commit_context();
-        self.show_commit(chain::make_durable(&context, base, stage, new, coverage)?)
+        let durable = chain::make_durable(&context, base, stage, new, coverage)?;
+        // A command or a client changes a store under its program just as another node does.
+        let stores = find_stores_in_use(self.volume, base, &durable.view);
+        self.show_commit(durable)?;
+        note_overtaken(self.volume, stores?);
+        Ok(())
     }
 
     fn flush_held(&mut self) -> VolumeResult<()> {

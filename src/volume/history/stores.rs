@@ -89,7 +89,9 @@ pub(super) fn update_note(
                 stores.extend(meeting.describe_overtaken(
                     &identity,
                     &heads,
-                    next.stamp.dot(), author.node, &author.name
+                    next.stamp.dot(),
+                    author.node,
+                    &author.name,
                 )?);
             }
         }

@@ -15,12 +15,13 @@ use super::contents::StoreContents;
 use super::differences::{ChangedNames, StoresByPath};
 use super::finder::StoreFinder;
 use super::formats::StoreFormat;
-use super::note::{StoreIdentity, StoreNote, UnsettledStore};
+use super::note::{StoreIdentity, StoreNote, StoreSide, UnsettledStore};
 use super::sides::{SideCandidate, describe_sides, keep_latest};
 use crate::merge::intent::IntentContext;
 use crate::record::RecordResult;
 use crate::record::commit::{self, RecordCommit};
 use crate::record::draft::DotResolver;
+use crate::record::model::NO_BLOB;
 
 /// The heads of a view, and the state in which they meet.
 pub struct StoreMeeting<'a> {
@@ -289,7 +290,7 @@ impl<'a> StoreMeeting<'a> {
         earlier: &[Oid],
         dot: Dot,
         node: NodeId,
- name: &str,
+        name: &str,
     ) -> RecordResult<Option<UnsettledStore>> {
         let src = self.joined.src;
         let identity = identity.follow(self.joined)?;
@@ -316,6 +317,16 @@ impl<'a> StoreMeeting<'a> {
         }
         sides.extend(own);
         let mut sides = describe_sides(src, self.dots, &sides)?;
+        // If a cut has removed the program's state, the entry shows that side as incomplete.
+        if sides.iter().all(|side| side.known_after.is_none()) {
+            let lost = sides.first().map(|side| StoreSide {
+                commit: NO_BLOB,
+                dot,
+                known_after: Some(dot),
+                ..side.clone()
+            });
+            sides.extend(lost);
+        }
         for side in sides.iter_mut().filter(|side| side.known_after.is_some()) {
             side.node = node;
             name.clone_into(&mut side.name);

@@ -5,6 +5,9 @@ mod random;
 use cellfs_model::history::VolumeHistory;
 use cellfs_model::history::conflicts::PathConflict;
 use cellfs_model::history::stores::StoreChoice;
+use cellfs_model::record::RecordStore;
+use cellfs_model::record::cache::TrieCache;
+use cellfs_model::record::change::RecordChange;
 
 use super::*;
 use crate::ChangeRequest;
@@ -447,6 +450,33 @@ fn an_open_store_that_another_node_changes_conflicts_only_if_its_program_writes_
             assert_eq!(cell.listed(), [""; 0]);
         }
     }
+}
+
+#[test]
+fn a_command_that_changes_an_open_store_counts_like_another_node() {
+    let cell = StoreTestCell::new(1, &VAULT);
+    let node = &cell.nodes[0];
+    let ino = walk(node, "v/a");
+    node.open(ino, true, false).unwrap();
+    let other = walk(node, "v/b");
+    let removed = node.volume().lock().inode(other).unwrap().id();
+    let made = node.volume().apply_changes(move |view, _, _| {
+        let cache = TrieCache::default();
+        let record = view
+            .state
+            .record(RecordStore::new(&*view.stage, &cache), removed);
+        record.map(|record| ChangeRequest {
+            changes: Vec::from_iter(record.as_ref().map(RecordChange::drop_all)),
+            message: "remove".to_owned(),
+            output: (),
+        })
+    });
+    made.unwrap().unwrap();
+    assert_eq!(cell.listed(), [""; 0]);
+    node.write(ino, 0, b"late").unwrap();
+    node.release(ino, true);
+    change(node, &[]);
+    assert_eq!(cell.listed(), ["v: declared-directory n1 n1"]);
 }
 
 #[test]
