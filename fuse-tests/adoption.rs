@@ -37,7 +37,7 @@ fn adopt_command(node: &RunningNode, wrapper: &[&str]) -> Command {
     command
 }
 
-fn try_adopt(node: &RunningNode) -> Output {
+pub(crate) fn try_adopt(node: &RunningNode) -> Output {
     adopt_command(node, &[]).output().expect("it starts")
 }
 

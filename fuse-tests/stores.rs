@@ -1,5 +1,6 @@
 //! The stores of real programs: one conflict for each, whose sides are whole.
 
+mod other_ways;
 mod programs;
 mod sequences;
 
@@ -96,6 +97,21 @@ fn a_database_that_a_laptop_only_opens_is_one_conflict_until_a_person_settles_it
             "{warnings}"
         );
     }
+
+    let merges = crate::conflicts::json(&a, &["volume", "merges"]).to_string();
+    assert!(
+        merges.contains("restore work/db --at") && !merges.contains("restore work/db/CURRENT"),
+        "{merges}"
+    );
+    let exported = a.try_cli(&[
+        "volume",
+        "export",
+        lab.path("export").to_str().expect("text"),
+    ]);
+    assert!(
+        String::from_utf8_lossy(&exported.stderr).contains("is a mixture"),
+        "{exported:?}"
+    );
 
     // The program's own run removes the conflicts of single files.
     programs::try_script(LEVELDB.read, &b.at("work"), &[]);

@@ -1,5 +1,6 @@
 //! SQLite with other journal and locking modes than the default, and with attached databases.
 
+use std::path::Path;
 use std::process::Command;
 
 use harness::{RunningNode, SOON, TestCluster, wait_until};
@@ -295,15 +296,17 @@ fn crash_with_super_journal(lab: &TestCluster) -> Vec<RunningNode> {
     create_named_database(&nodes[0], "other.db", "delete", 300);
     converge(&nodes);
 
-    // The limit ends the program when the second database grows.
+    crash_in(&nodes[0].at("app.db"), &insert_into_both(&nodes[0]));
+    nodes
+}
+
+/// Runs a program that dies when `other.db` grows.
+fn crash_in(database: &Path, statements: &str) {
     let mut command = Command::new("prlimit");
     command.args(["--fsize=200000", "--core=0"]);
-    command
-        .arg(harness::tool("sqlite3"))
-        .arg(nodes[0].at("app.db"));
-    let status = command.arg(insert_into_both(&nodes[0])).status();
+    command.arg(harness::tool("sqlite3")).arg(database);
+    let status = command.arg(statements).status();
     assert_eq!(status.expect("it starts").code(), None);
-    nodes
 }
 
 #[needs::fuse]
@@ -341,6 +344,44 @@ fn a_recovered_transaction_with_a_super_journal_is_rolled_back_under_another_pat
         let _first = nodes.remove(1).stop();
         assert!(nodes[0].at("app.db-journal").exists());
         assert_eq!(count_both(&nodes[0]), "0|0");
+    }
+}
+
+#[needs::fuse]
+#[needs::programs("sqlite3", "prlimit")]
+#[test]
+fn recovery_finds_a_super_journal_that_is_not_replicated() {
+    for (is_local, has_ended) in [(false, false), (true, false), (false, true), (true, true)] {
+        let lab = TestCluster::new();
+        let mut nodes = start_pair(&lab, "delete", 1);
+        create_named_database(&nodes[0], "other.db", "delete", 300);
+        nodes[0].write(".cellfsignore", "/private\n");
+        converge(&nodes);
+        let dir = if is_local {
+            nodes[0].at("private")
+        } else {
+            lab.path("private")
+        };
+        std::fs::create_dir(&dir).expect("created");
+        let statements = format!(
+            "create table t(x); attach '{}' as a; {}; begin; insert into main.t values(1);
+             insert into a.t values(1); insert into o.t values(zeroblob(9000)); commit",
+            nodes[0].at("app.db").display(),
+            attach(&nodes[0])
+        );
+        crash_in(&dir.join("main.db"), &statements);
+        if has_ended {
+            // SQLite commits by removing that file.
+            harness::shell::sh(&dir, "rm main.db-mj*");
+        }
+        let first = nodes.remove(0).kill().start();
+        nodes.push(first);
+        converge(&nodes);
+
+        let _first = nodes.remove(1).stop();
+        harness::shell::sh(&lab.path(""), "rm -rf private");
+        let expected = if has_ended { "1" } else { "0" };
+        assert_eq!(sqlite(&nodes[0].at("app.db"), COUNT), expected);
     }
 }
 

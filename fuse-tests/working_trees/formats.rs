@@ -6,8 +6,16 @@ use super::cases::{ApartCase, run_cases};
 macro_rules! shallow_clone {
     () => {
         "git clone -q --no-hardlinks . ../origin
-         for name in x y; do (cd ../origin; git switch -qc $name main; commit a; commit a; commit a); done
+         for name in x y; do (cd ../origin; git switch -qc $name main; for _ in 1 2 3; do commit on-$name; done); done
          git remote add up ../origin; git fetch -q --depth=1 up x"
+    };
+}
+
+/// Makes `../lender`, whose branch `old` has a commit that the repository only borrows.
+macro_rules! lender {
+    () => {
+        "git clone -q --no-hardlinks . ../lender; echo ../../../lender/.git/objects >.git/objects/info/alternates
+         cd ../lender; git switch -qc old; commit d; git switch -q main"
     };
 }
 
@@ -153,11 +161,60 @@ const CASES: &[ApartCase] = &[
     },
     ApartCase {
         name: "pruned-lender",
-        before: "git clone -q --no-hardlinks . ../lender; echo ../../../lender/.git/objects >.git/objects/info/alternates
-                 cd ../lender; git switch -qc old; commit d; git switch -q main",
+        before: lender!(),
         desk: "cd ../lender; git branch -qD old; git reflog expire --expire=now --all; git gc -q --prune=now",
         laptop: "git pull -q ../lender old; commit a",
         check: "status ''; subjects main 'laptop start start'",
+    },
+    ApartCase {
+        name: "pruned-lender-of-a-staged-file",
+        before: lender!(),
+        desk: "cd ../lender; git branch -qD old; git reflog expire --expire=now --all; git gc -q --prune=now",
+        laptop: "git -C ../lender show old:d >copy; git add copy",
+        check: "status A__copy; git show :copy | cmp - copy",
+    },
+    ApartCase {
+        name: "removed-lender",
+        before: lender!(),
+        desk: "rm -rf ../lender",
+        laptop: "git pull -q ../lender old; commit a",
+        check: "status ''; subjects main 'laptop start start'; cd ../lender; status ''",
+    },
+    ApartCase {
+        name: "removed-lender-after-a-repack",
+        before: lender!(),
+        desk: "git repack -qad; rm .git/objects/info/alternates; rm -rf ../lender",
+        laptop: "git pull -q ../lender old; commit a",
+        check: "status ''; subjects main 'laptop start start'; same \"$(git log 2>&1 >/dev/null)\" ''",
+    },
+    ApartCase {
+        name: "removed-lender-and-a-look",
+        before: lender!(),
+        desk: "git repack -qad; rm .git/objects/info/alternates; rm -rf ../lender",
+        laptop: "touch -d yesterday a; git status",
+        check: "status ''; test ! -e ../lender; test ! -e .git/objects/info/alternates",
+    },
+    ApartCase {
+        name: "replaced-lender",
+        before: lender!(),
+        desk: "git repack -qad; rm -rf ../lender; git clone -q --no-local . ../lender",
+        laptop: "git pull -q ../lender old; commit a",
+        check: "status ''; subjects main 'laptop start start'; cd ../lender; status ''; git fsck",
+    },
+    ApartCase {
+        name: "moved-lender",
+        before: lender!(),
+        desk: "mv ../lender ../moved; echo ../../../moved/.git/objects >.git/objects/info/alternates",
+        laptop: "git pull -q ../lender old; commit a",
+        check: "status ''; subjects main 'laptop start start'
+                same \"$(cat .git/objects/info/alternates)\" ../../../moved/.git/objects",
+    },
+    ApartCase {
+        name: "moved-lender-after-a-repack",
+        before: lender!(),
+        desk: "git repack -qad; rm .git/objects/info/alternates; mv ../lender ../moved",
+        laptop: "git pull -q ../lender old; commit a",
+        check: "status ''; subjects main 'laptop start start'; same \"$(git log 2>&1 >/dev/null)\" ''",
     },
     ApartCase {
         name: "shallow-fetches",

@@ -243,6 +243,7 @@ impl SimMachine {
             entries: &entries,
             refs: Vec::new(),
             overlay: Path::new("/nowhere"),
+            local: Path::new("/nowhere"),
             len_max: 0,
         };
         let now_ns = i64::try_from(self.wall(now)).expect("a date") * 1_000_000;

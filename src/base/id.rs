@@ -61,6 +61,21 @@ pub struct InvalidId(pub &'static str, pub String);
 )]
 pub struct BranchId(pub u64);
 
+impl BranchId {
+    /// Returns the branch of the states that pushers had before this branch merged their pushes. Real ids are odd, so the
+    /// even neighbor is free.
+    #[must_use]
+    pub fn of_pushers(self) -> Self {
+        Self(self.0 & !1)
+    }
+
+    /// Reverses [`Self::of_pushers`]. A real branch stays as it is.
+    #[must_use]
+    pub fn real(self) -> Self {
+        Self(self.0 | 1)
+    }
+}
+
 impl fmt::Display for BranchId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)

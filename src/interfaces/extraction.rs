@@ -22,7 +22,7 @@ use cellfs_base::descriptors;
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_model::history::VolumeHistory;
+use cellfs_model::history::{HistoryTip, VolumeHistory};
 use cellfs_services::backups::list_renamed_volumes;
 use cellfs_services::volumes::content_disk::ContentDisk;
 use cellfs_volume::fs::history_tip;
@@ -166,6 +166,9 @@ pub fn extract(
         None => history.current_snapshot(&now),
     };
     let is_past = options.at.is_some();
+    if !is_past {
+        note_unsettled_stores(&history, &now, &mut report);
+    }
     let (items, names) = plan_items(&volume, &volume_dir, &snapshot, is_past, &mut report);
     let cannot_write = |error| {
         CommandError::failed(format!("cannot write to {}: {error}", dir.display()))
@@ -180,6 +183,31 @@ pub fn extract(
         show,
     };
     run.write_all(&items).map_err(cannot_write)
+}
+
+/// Notes the stores that the extraction has as a mixture, with the revisions that have them whole.
+fn note_unsettled_stores(history: &VolumeHistory, now: &HistoryTip, report: &mut ExtractionReport) {
+    let stores = match history.unsettled_stores(now) {
+        Ok(stores) => stores,
+        Err(error) => {
+            return report.add_note(format!("cannot tell whether a store is mixed: {error}"));
+        }
+    };
+    for store in stores.iter() {
+        let sides = Vec::from_iter(
+            store
+                .sides
+                .iter()
+                .map(|side| format!("--at {}", side.commit)),
+        );
+        let reason = format!(
+            "this store is a mixture of two machines' files; a further export has it whole with {}",
+            sides.join(" or ")
+        );
+        report
+            .notes
+            .push(ExtractionRemark::new(Some(&store.identity.path()), reason));
+    }
 }
 
 /// Returns the directory with a volume's large content. Notes a second disk that the options do not name.

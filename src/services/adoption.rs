@@ -11,6 +11,7 @@ pub mod commands;
 pub mod ledger;
 pub mod originals;
 mod repositories;
+mod stores;
 mod versions;
 
 use std::path::Path;

@@ -373,7 +373,10 @@ impl Volume {
             export,
             remover,
             pushes,
-            local: local::LocalTree::open(dir.join("local"), start == VolumeStart::TakeOver)?,
+            local: local::LocalTree::open(
+                dir.join(local::LOCAL_DIR),
+                start == VolumeStart::TakeOver,
+            )?,
             ref_files,
             leases,
             blobs: blobs::BlobCache::new(&content_dir.join("cache"))?,

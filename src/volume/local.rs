@@ -46,6 +46,8 @@ use self::vacated::VacatedLocalNames;
 const RANGE: InodeNumber = 7 << 61;
 /// Marks a number that is not derived from the number of the stored file.
 const ALIAS: InodeNumber = 1 << 60;
+/// The directory of the tree, in the directory of its volume.
+pub(crate) const LOCAL_DIR: &str = "local";
 const UNLINKED_DIR: &str = "unlinked";
 /// The table for the next process, during a restart.
 const RESTART_FILE: &str = "handed";
@@ -157,6 +159,13 @@ pub(crate) fn local_error(error: impl Into<io::Error>) -> VolumeError {
         io::ErrorKind::AlreadyExists => VolumeError::Exists,
         _ => VolumeError::Local(error),
     }
+}
+
+/// Returns where the tree at `root` stores the local path `names` of a replicated directory.
+pub(crate) fn stored_path(root: &Path, dir: FileId, names: &[EntryName]) -> PathBuf {
+    let mut path = root.join(dir.to_string());
+    path.extend(names.iter().map(|name| OsStr::from_bytes(name.as_bytes())));
+    path
 }
 
 fn parse_directory_id(name: &OsStr) -> Option<FileId> {

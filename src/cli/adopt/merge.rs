@@ -3,6 +3,7 @@
 //! Invariants: nothing in the folder is replaced. A replicated name shows a file only once it is complete. The
 //! ledger learns of a file only after the file is durable, so a killed adoption can be repeated.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
@@ -17,6 +18,7 @@ use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::adoption::commands::{
     AddRepositoryCommand, AddVersionCommand, CoveredReport, InspectNamesCommand, InspectedName,
+    RivalStoresCommand,
 };
 use cellfs_services::adoption::ledger::{AdoptionFact, AdoptionLedger};
 use cellfs_services::adoption::originals::{
@@ -301,6 +303,7 @@ impl<'a> AdoptionRun<'a> {
             self.remove_staged(&dir);
         }
 
+        let pending = &self.leave_out_rival_stores(&dir, pending)?;
         let filled = if !is_own && [&dir.source, &dir.target].into_iter().all(is_git_directory) {
             self.adopt_repository(&mut dir, pending)
         } else {
@@ -317,6 +320,38 @@ impl<'a> AdoptionRun<'a> {
         }
         self.ledger.note(path, AdoptionFact::Directory);
         Ok(())
+    }
+
+    /// Returns the pending entries without the members of those stores that the folder has in another state.
+    fn leave_out_rival_stores<'p>(
+        &mut self,
+        dir: &DirectoryPair,
+        pending: &'p PendingDirectory,
+    ) -> EntryResult<Cow<'p, PendingDirectory>> {
+        let mut rest = Cow::Borrowed(pending);
+        if dir.is_fresh {
+            return Ok(rest);
+        }
+        let command = RivalStoresCommand {
+            folder: self.folder.dir.clone(),
+            dir: dir.path.clone(),
+            pid: std::process::id(),
+            descriptor: dir.source.as_raw_fd(),
+        };
+        let rivals = ControlClient::connect(&self.folder.state)?.call(&command)?;
+        for store in rivals.iter().filter_map(|rival| rival.place()) {
+            let (members, others) =
+                rest.split(|name| store.part_of(&dir.path.join(name)).is_some());
+            rest = Cow::Owned(others);
+            if !members.is_empty() {
+                let noun = store.format.noun;
+                self.tally.left_out.push(format!(
+                    "{}: the folder has another state of this {noun}, and the two must not be mixed; rename one of them, and adopt again",
+                    store.path
+                ));
+            }
+        }
+        Ok(rest)
     }
 
     /// Adopts the entries of a directory. The git directory of a working tree comes first.

@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use super::conflicts::path_of;
 use super::{HistoryCommit, HistoryResult, HistoryTip, VolumeHistory};
+use crate::merge::stores::finder::StoreFinder;
 use crate::merge::visible;
 use crate::record::model::{FileVersion, Record};
 use crate::record::state::RecordState;
@@ -319,11 +320,12 @@ impl MergeReporter<'_> {
         // The file may have been renamed since.
         let src = history.source(&*now.stage);
         let path = match now.state.name_entry(src, f.id)? {
-            Some(p) => path_of(src, &now.state, p.parent)?
-                .join(&p.name)
-                .for_shell(),
-            None => path.for_shell(),
+            Some(p) => path_of(src, &now.state, p.parent)?.join(&p.name),
+            None => path.clone(),
         };
+        // One file of a store would not fit the others.
+        let store = StoreFinder::new(history.present(now)).store_of(&path)?;
+        let path = store.map_or(path, |store| store.path).for_shell();
         let mut out = Vec::new();
         for step in f.stamps.iter().filter_map(|s| steps.get(&s.dot())) {
             let commit = history.display_id(step)?.to_string();

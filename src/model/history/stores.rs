@@ -16,11 +16,11 @@ use super::restore::RestorePlan;
 use super::timeline::HistoryAncestry;
 use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::merge::intent::{self, IntentContext};
-use crate::merge::stores::StoreMeeting;
 use crate::merge::stores::contents::{StoreContents, StoreMember};
 use crate::merge::stores::finder::StorePlace;
 use crate::merge::stores::formats::StoreFormat;
 use crate::merge::stores::note::{StoreSide, UnsettledStore, note_stores};
+use crate::merge::stores::{StoreMeeting, find_touched};
 use crate::merge::visible::EntryRole;
 use crate::record::commit;
 use crate::record::model::{FileKind, TypedBlob};
@@ -108,6 +108,18 @@ impl VolumeHistory {
             src: self.source(&*now.stage),
             state: &now.state,
         }
+    }
+
+    /// Lists the stores whose data a plan changes.
+    ///
+    /// # Errors
+    /// Fails if the records cannot be read.
+    pub fn list_touched_stores(
+        &self,
+        now: &HistoryTip,
+        plan: &RestorePlan,
+    ) -> HistoryResult<Vec<StorePlace>> {
+        Ok(find_touched(self.present(now), &plan.changes)?)
     }
 
     /// Returns the path of a lock by which a program shows that it is using a store.

@@ -320,8 +320,8 @@ fn settle_checkouts(
 }
 
 /// Decides about a git directory, or a linked checkout in it, that the side `remover` has removed.
-/// It comes back whole if the other side has worked in it, and otherwise goes entirely. Returns
-/// whether it comes back.
+/// It comes back whole if the other side has worked in it or with its objects, and otherwise goes
+/// entirely. Returns whether it comes back.
 fn settle_removal(
     repo: &RepositorySides<'_>,
     checkout: &[u8],
@@ -329,7 +329,12 @@ fn settle_removal(
     patch: &mut TreePatch,
 ) -> RepositoryResult<bool> {
     let keeper = remover.other();
-    if !repo.has_worked_below(checkout, keeper)? {
+    let is_needed = if checkout.is_empty() {
+        repo.may_use_any_object(keeper)?
+    } else {
+        repo.has_worked_below(checkout, keeper)?
+    };
+    if !is_needed {
         repo.take_below(checkout, remover, patch)?;
         return Ok(false);
     }

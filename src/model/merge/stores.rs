@@ -14,5 +14,5 @@ mod meeting;
 pub mod note;
 mod sides;
 
-pub use differences::find_changed;
+pub use differences::{find_changed, find_touched};
 pub use meeting::StoreMeeting;

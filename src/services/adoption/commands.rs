@@ -8,6 +8,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::table::CommandTable;
 use cellfs_control::{Command, WithProgress, command};
+use cellfs_model::merge::stores::note::StoreIdentity;
 use serde::{Deserialize, Serialize};
 
 use super::AdoptionService;
@@ -109,6 +110,20 @@ pub struct AddRepositoryCommand {
 }
 command!(AddRepositoryCommand, "adopt add-repository" => Option<bool>, NO_TIMEOUT);
 
+/// Lists the stores in one directory of a folder with which the originals of that directory would form a mixture.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RivalStoresCommand {
+    /// The mounted folder.
+    pub folder: PathBuf,
+    /// The directory.
+    pub dir: VolumePath,
+    /// The caller's process.
+    pub pid: u32,
+    /// The caller's descriptor of the original directory.
+    pub descriptor: RawFd,
+}
+command!(RivalStoresCommand, "adopt rival-stores" => Vec<StoreIdentity>, NO_TIMEOUT);
+
 impl AdoptionService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_with_progress(self, |this, command: CatchUpCommand, _| async move {
@@ -116,6 +131,7 @@ impl AdoptionService {
         });
         table.add_blocking(self, |this, command| this.inspect_names(&command));
         table.add_blocking(self, Self::add_version);
+        table.add_blocking(self, |this, command| this.list_rival_stores(&command));
         table.add_blocking(self, |this, command| this.add_repository(&command));
     }
 }

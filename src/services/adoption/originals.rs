@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd, RawFd};
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
@@ -203,4 +203,14 @@ fn find_below(
             Err(_) => Some(path),
         }
     })
+}
+
+/// Opens the directory of originals that the command `pid` has open as `descriptor`.
+pub(super) fn open_callers_directory(pid: u32, descriptor: RawFd) -> io::Result<OwnedFd> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(
+        format!("/proc/{pid}/fd/{descriptor}"),
+        flags,
+        Mode::empty(),
+    )?)
 }

@@ -10,11 +10,13 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::CommandResult;
 use cellfs_model::merge::repository::adopted::{AdoptedRepository, is_state_entry};
-use rustix::fs::{FileType, Mode, OFlags};
+use rustix::fs::FileType;
 
 use super::AdoptionService;
 use super::commands::AddRepositoryCommand;
-use super::originals::{DEPTH_MAX, OriginalStat, list_names, open_file, open_subdirectory};
+use super::originals::{
+    DEPTH_MAX, OriginalStat, list_names, open_callers_directory, open_file, open_subdirectory,
+};
 
 /// The node holds the files in memory. The index of a million files has about 100 MiB.
 const STATE_BYTES_MAX: u64 = 256 << 20;
@@ -53,9 +55,7 @@ impl StateFiles {
 }
 
 fn read_state_files(command: &AddRepositoryCommand) -> io::Result<StateFiles> {
-    let link = format!("/proc/{}/fd/{}", command.pid, command.descriptor);
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let dir = rustix::fs::open(&link, flags, Mode::empty())?;
+    let dir = open_callers_directory(command.pid, command.descriptor)?;
     let mut state = StateFiles::default();
     for name in list_names(&dir, &command.git_dir)? {
         if is_state_entry(name.as_bytes()) {

@@ -25,7 +25,7 @@ use super::AdoptionService;
 use super::commands::{AddVersionCommand, InspectNamesCommand, InspectedName};
 use super::originals::EntryDigest;
 
-fn context_of<'a>(volume: &'a Volume, view: &'a View) -> IntentContext<'a> {
+pub(super) fn context_of<'a>(volume: &'a Volume, view: &'a View) -> IntentContext<'a> {
     IntentContext {
         src: RecordStore::new(&*view.stage, volume.cache()),
         state: &view.state,
@@ -55,7 +55,10 @@ fn list_entries(
 }
 
 /// Describes the content of an entry. A large file need not be on this node.
-fn digest_of(snapshot: &VolumeSnapshot, entry: &VisibleEntry) -> CommandResult<EntryDigest> {
+pub(super) fn digest_of(
+    snapshot: &VolumeSnapshot,
+    entry: &VisibleEntry,
+) -> CommandResult<EntryDigest> {
     let bytes = || snapshot.bytes(&entry.blob);
     Ok(match entry.kind {
         FileKind::File => EntryDigest::of_file(digest(&SHA256, &bytes()?).as_ref()),

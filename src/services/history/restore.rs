@@ -19,6 +19,7 @@ use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::Sha256;
 use cellfs_storage::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_volume::committing::stores::await_closed_store;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::removal::expire::ContentHold;
@@ -29,6 +30,7 @@ use tokio::runtime::Handle;
 use super::HistoryService;
 use super::commands::RestoreCommand;
 use super::reports::{ChangeReport, RestorePreview, SkipReason, SkippedPath};
+use super::stores::require_unused;
 use super::unprotected::list_unprotected;
 use crate::handover::holdings::{self, HoldingCheck};
 use crate::handover::wire::ContentName;
@@ -159,20 +161,6 @@ impl RestorableContent {
         Ok(plan)
     }
 
-    /// Returns the manifest heads in the changes of the restore.
-    fn list_large(
-        &self,
-        service: &HistoryService,
-        request: &RestoreCommand,
-    ) -> CommandResult<BTreeSet<Oid>> {
-        let plan = self.plan_trial(service, request)?;
-        let large = plan
-            .changes
-            .iter()
-            .filter(|change| change.kind() == Some(FileKind::Large));
-        Ok(large.filter_map(|change| change.blob()).collect())
-    }
-
     fn source<'a>(
         &'a self,
         spec: &'a str,
@@ -220,6 +208,15 @@ impl RestorableContent {
         }
         Ok(skipped)
     }
+}
+
+/// Returns the manifest heads in the changes of a plan.
+fn list_large(plan: &RestorePlan) -> BTreeSet<Oid> {
+    let large = plan
+        .changes
+        .iter()
+        .filter(|change| change.kind() == Some(FileKind::Large));
+    large.filter_map(|change| change.blob()).collect()
 }
 
 /// Reads large content here, or has a member read it.
@@ -418,8 +415,12 @@ impl HistoryService {
         let history = self.volumes.history(&volume);
         let path = request.of.path.clone();
         let spec = request.at.clone();
-        let heads = content.list_large(self, request)?;
-        let (_holds, verdicts) = self.secure_large(&volume, heads)?;
+        let trial = content.plan_trial(self, request)?;
+        for store in history.list_touched_stores(&history_tip(&volume.view()), &trial)? {
+            await_closed_store(&volume, &store)?;
+        }
+        let (_holds, verdicts) = self.secure_large(&volume, list_large(&trial))?;
+        drop(trial);
         content.large = Some(verdicts);
         let made = volume.apply_changes_at(&request.of.path, move |view, stage, mint| {
             let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
@@ -428,7 +429,11 @@ impl HistoryService {
             };
             let is_readable = |entry: &_| content.find_obstacle(entry).is_none();
             let source = content.source(&spec, &is_readable);
-            let plan = history.restore(&history_tip(view), &path, &source, mint, &mut keep)?;
+            let now = history_tip(view);
+            let plan = history.restore(&now, &path, &source, mint, &mut keep)?;
+            for store in history.list_touched_stores(&now, &plan)? {
+                require_unused(&content.volume, &history, &now, &store)?;
+            }
             let mut skipped = content.list_skipped(&source, &path, &plan.skipped)?;
             if let [only] = skipped.as_slice()
                 && only.path == path

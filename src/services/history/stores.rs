@@ -179,6 +179,22 @@ fn require_closed(volume: &Volume, place: &StorePlace) -> CommandResult<()> {
     Ok(())
 }
 
+/// Refuses to change a store that a program has open on this node, or has locked on any node.
+pub(super) fn require_unused(
+    volume: &Volume,
+    history: &VolumeHistory,
+    now: &HistoryTip,
+    place: &StorePlace,
+) -> CommandResult<()> {
+    require_closed(volume, place)?;
+    if let Some(lock) = history.find_session_lock(now, place)? {
+        let what = format!("a program has locked the store with {lock}, so nothing was changed");
+        return Err(CommandError::failed(what)
+            .hint("end that program on all nodes. If none runs, remove the lock"));
+    }
+    Ok(())
+}
+
 impl HistoryService {
     fn choose_state(
         &self,
@@ -300,14 +316,8 @@ fn commit_choice(
             let what = format!("the conflict of {path} has just changed, so nothing was done");
             return Err(CommandError::failed(what).hint("look at it again: cellfs conflicts"));
         };
-        require_closed(&own, &place)?;
+        require_unused(&own, &history, &now, &place)?;
         require_at_rest(&own, path)?;
-        if let Some(lock) = history.find_session_lock(&now, &place)? {
-            let what =
-                format!("a program has locked the store with {lock}, so nothing was changed");
-            return Err(CommandError::failed(what)
-                .hint("end that program on all nodes. If none runs, remove the lock"));
-        }
         // A purge can have arrived since the first check.
         if let Some(side) = &side {
             check_side(&own, &history, &place, side)?;

@@ -11,7 +11,8 @@ use cellfs_base::path::VolumePath;
 use cellfs_model::merge::stores::find_changed;
 use cellfs_model::merge::stores::finder::{StoreFinder, StorePlace};
 use cellfs_model::merge::stores::formats::MemberPart;
-use cellfs_storage::git::objects::LayeredStore;
+use cellfs_model::record::state::RecordState;
+use cellfs_storage::git::objects::{LayeredStore, ObjectStore};
 
 use super::demand::DemandScope;
 use super::plan::CommitPurpose;
@@ -35,18 +36,18 @@ pub(super) struct StoreInUse {
     uncommitted: Vec<VolumePath>,
 }
 
-/// Lists the stores that differ between two views, and that a program is writing.
+/// Lists the stores that differ between a view and the state `new`, and that a program is writing. `stage` has the objects of both.
 pub(super) fn find_stores_in_use(
     volume: &Volume,
     old: &View,
-    new: &View,
+    stage: &dyn ObjectStore,
+    new: &RecordState,
 ) -> VolumeResult<Vec<StoreInUse>> {
     if volume.lock().written_inodes().next().is_none() {
         return Ok(Vec::new());
     }
-    let both = LayeredStore::new(old.stage.clone(), new.stage.clone());
     let mut in_use = Vec::new();
-    for identity in find_changed(volume.store.source_of(&both), &old.state, &new.state)? {
+    for identity in find_changed(volume.store.source_of(stage), &old.state, new)? {
         let Some(place) = identity.place() else {
             continue;
         };
@@ -72,6 +73,16 @@ pub(super) fn find_stores_in_use(
         in_use.extend(Some(used).filter(|used| !used.files.is_empty()));
     }
     Ok(in_use)
+}
+
+/// Like [`find_stores_in_use`], for a view that a merge has made.
+pub(super) fn find_merged_in_use(
+    volume: &Volume,
+    old: &View,
+    new: &View,
+) -> VolumeResult<Vec<StoreInUse>> {
+    let both = LayeredStore::new(old.stage.clone(), new.stage.clone());
+    find_stores_in_use(volume, old, &both, &new.state)
 }
 
 /// Makes the next commit that changes one of `stores` list it as unsettled.

@@ -22,7 +22,7 @@ use super::mode::CommitMode;
 use super::plan::CommitPurpose;
 use super::prehash::PrehashThread;
 use super::show::{NextView, ViewChange};
-use super::stores::{find_stores_in_use, note_overtaken};
+use super::stores::{find_merged_in_use, find_stores_in_use, note_overtaken};
 use crate::error::VolumeError;
 use crate::history::chain::{self, JournalCoverage, PreparedCommit};
 use crate::history::derive;
@@ -326,11 +326,9 @@ impl VolumeWorker<'_> {
         let volume = self.volume;
         let base = volume.view();
         if let Some(adopted) = volume.remover.admit_heads(self, ids)? {
-            note_overtaken(
-                volume,
-                find_stores_in_use(volume, &adopted.base, &volume.view())?,
-            );
-            let merge = UncorrectedMerge::of_heads(adopted.base, adopted.heads, self.volume.view());
+            let view = volume.view();
+            note_overtaken(volume, find_merged_in_use(volume, &adopted.base, &view)?);
+            let merge = UncorrectedMerge::of_heads(adopted.base, adopted.heads, view);
             let correction = self.correct_merge(merge);
             return correction.map_or(Ok(()), |correction| self.show_commit(correction));
         }
@@ -340,7 +338,7 @@ impl VolumeWorker<'_> {
         else {
             return Ok(());
         };
-        let stores = find_stores_in_use(volume, &base, &view)?;
+        let stores = find_merged_in_use(volume, &base, &view)?;
         if may_commit_stores && self.commit_stores(&stores) {
             return self.merge_committed(ids, false);
         }
@@ -534,11 +532,11 @@ impl CommitWriter for VolumeWorker<'_> {
         self.last_checkpoint = None;
         let coverage = JournalCoverage::of(self.volume.lock().last_committed.as_ref());
         let context = self.volume.store.commit_context();
-        let durable = chain::make_durable(&context, base, stage, new, coverage)?;
         // A command or a client changes a store under its program just as another node does.
-        let stores = find_stores_in_use(self.volume, base, &durable.view);
+        let stores = find_stores_in_use(self.volume, base, stage, &new.state)?;
+        let durable = chain::make_durable(&context, base, stage, new, coverage)?;
         self.show_commit(durable)?;
-        note_overtaken(self.volume, stores?);
+        note_overtaken(self.volume, stores);
         Ok(())
     }
 

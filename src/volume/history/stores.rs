@@ -33,6 +33,8 @@ pub(crate) struct OvertakenStore {
 pub(crate) struct StoreEvidence {
     /// The commit corrects the join. A side that did no work has yielded in its state.
     pub(crate) is_correction: bool,
+    /// The commit merges a push with changes that the pusher had not seen. The pusher's state then counts as a further head.
+    pub(crate) pusher_state: Option<Oid>,
     pub(crate) overtaken: Vec<OvertakenStore>,
     /// The node cannot go on watching the overtaken stores, so they count even if the commit does not change them.
     pub(crate) is_last_chance: bool,
@@ -62,21 +64,23 @@ pub(super) fn update_note(
     let src = context.source(stage);
     let may_be_outdated =
         !next.stores.overtaken.is_empty() || !next.stores.earlier_versions.is_empty();
-    if base.heads.len() < 2 && !may_be_outdated || has_own_note(src, next)? {
+    let mut heads = base.head_ids();
+    heads.extend(next.stores.pusher_state);
+    if heads.len() < 2 && !may_be_outdated || has_own_note(src, next)? {
         return Ok(());
     }
 
     let own_state = next.state;
     let joined = IntentContext {
         src,
-        state: if next.stores.is_correction {
+        state: if next.stores.is_correction || next.stores.pusher_state.is_some() {
             &own_state
         } else {
             &base.state
         },
     };
     let dots = HeadAncestry::new(context.objects.clone(), &base.heads);
-    let meeting = StoreMeeting::new(joined, &dots, &base.head_ids())?;
+    let meeting = StoreMeeting::new(joined, &dots, &heads)?;
     let mut stores = meeting.list_unsettled()?;
     if may_be_outdated {
         let written = find_changed(src, &base.state, &own_state)?;

@@ -106,10 +106,12 @@ impl OfflineVolume {
         } else {
             HashSet::new()
         };
+        let local = dir.join(crate::local::LOCAL_DIR);
         let input = || ReplayInput {
             entries: &journal.entries,
             refs: refs.clone(),
             overlay: &overlay,
+            local: &local,
             // With a limit, recovery would move a larger file aside.
             len_max: u64::MAX,
         };

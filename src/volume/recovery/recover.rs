@@ -63,6 +63,8 @@ pub struct ReplayInput<'a> {
     pub refs: Vec<Oid>,
     /// The directory of overlay files.
     pub overlay: &'a Path,
+    /// The directory of the local paths.
+    pub local: &'a Path,
     /// The maximum file size in bytes.
     pub len_max: u64,
 }
@@ -131,7 +133,7 @@ pub fn replay(
     };
     while let Some(mut batch) = tail.next_batch(counters, wall_ms) {
         batch.held = ordered.leases.keys().copied().collect();
-        super_journals::detach_journals(context, &done.view, &mut batch)?;
+        super_journals::detach_journals(context, &done.view, found.local, &mut batch)?;
         databases::repeat_databases(context, &done.view, &mut batch)?;
         let made = commit::write_batch(context, &done.view, &batch, keep, &|_| Ok(()))?;
         counters.consume_stamp(batch.stamp);
@@ -156,6 +158,7 @@ pub(crate) struct PreviousRunState {
     pub(crate) recovered: RecoveredJournal,
     pub(crate) refs: Vec<Oid>,
     pub(crate) overlay: PathBuf,
+    pub(crate) local: PathBuf,
     pub(crate) len_max: u64,
     /// The startup time. Fixed, so a repeated recovery produces the same commit.
     pub(crate) now_ns: i64,
@@ -167,6 +170,7 @@ impl PreviousRunState {
             entries: &self.recovered.entries,
             refs: self.refs.clone(),
             overlay: &self.overlay,
+            local: &self.local,
             len_max: self.len_max,
         }
     }

@@ -38,6 +38,7 @@ pub(crate) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
     let mut left = PreviousRunState {
         refs: read_head_refs(volume.repo.path()),
         overlay: volume.overlay_dir(),
+        local: volume.store.dir.join(crate::local::LOCAL_DIR),
         len_max: volume.large_files().file_bytes_max(),
         now_ns: clock::now_ns(),
         recovered: found,

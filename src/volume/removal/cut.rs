@@ -245,7 +245,7 @@ impl HistoryRemover {
         let mut snapshots = Vec::new();
         for store in self.store.list_unsettled(view)? {
             for side in store.sides {
-                if stand_in(points, side.dot).is_some() && self.repo.has(&side.commit)? {
+                if stand_in(points, side.origin()).is_some() && self.repo.has(&side.commit)? {
                     snapshots.push(KeptSnapshot::of_store_side(side.commit));
                 }
             }

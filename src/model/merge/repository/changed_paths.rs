@@ -16,12 +16,46 @@ use crate::record::state::RecordState;
 /// A git directory that both sides have changed. To change a repository that borrows its objects
 /// counts as a change too.
 pub(super) struct ContestedRepository {
-    /// The path in the merged state.
+    /// The path in the merged state, or the path to which a removed directory would come back.
     pub(super) path: Vec<u8>,
-    /// The ids that the directory has in the merged state.
+    /// The ids that the directory has in the merged state, or had before its removal.
     pub(super) dirs: Vec<FileId>,
-    /// For each side, whether it has worked in a repository that borrows from this one.
-    pub(super) has_active_borrower: [bool; 2],
+    /// For each side, the repositories that borrow from this one, and in which that side has changed something.
+    pub(super) borrowers: [Vec<Self>; 2],
+}
+
+impl ContestedRepository {
+    /// Describes the git directory `id`, which the merged state or one of the sides has.
+    fn locate(
+        id: FileId,
+        sides: &mut [RepositoryLayout<'_>; 2],
+        merged: &mut RepositoryLayout<'_>,
+    ) -> RecordResult<Option<Self>> {
+        let mut place = merged
+            .place_of(id)?
+            .map(|place| (place.path.clone(), place.dirs.clone()));
+        for side in sides {
+            if place.is_none()
+                && let Some(dirs) = side.place_of(id)?.map(|place| place.dirs.clone())
+            {
+                place = Some((side.path_after_return(id, merged)?, dirs));
+            }
+        }
+        Ok(place.map(|(path, dirs)| Self {
+            path,
+            dirs,
+            borrowers: Default::default(),
+        }))
+    }
+
+    /// Adds what is known of a git directory at the same path.
+    fn absorb(&mut self, mut other: Self) {
+        other.dirs.retain(|id| !self.dirs.contains(id));
+        self.dirs.extend(other.dirs);
+        for (own, more) in self.borrowers.iter_mut().zip(other.borrowers) {
+            own.extend(more);
+        }
+    }
 }
 
 /// The differences between two sides and their join. All paths begin at the root of the volume.
@@ -68,26 +102,19 @@ impl ChangedRecords {
         }
         Ok(git_dirs)
     }
+}
 
-    /// Returns the directories from which the git directories with changed refs or objects borrow.
-    fn alternates(&self, layout: &mut RepositoryLayout<'_>) -> RecordResult<BTreeSet<FileId>> {
-        let mut borrowers = BTreeSet::new();
-        for dir in &self.parents {
-            // `git status` changes only files at the top of a git directory.
-            if let Some(place) = layout.place_of(*dir)? {
-                borrowers.extend(place.git_dir.filter(|id| !place.dirs.contains(id)));
-            }
+/// Lists the git directories from which the git directory `borrower` borrows objects.
+fn list_lenders(layout: &mut RepositoryLayout<'_>, borrower: FileId) -> RecordResult<Vec<FileId>> {
+    let dirs = layout.place_of(borrower)?.map(|place| place.dirs.clone());
+    let git_dir = layout.root.with_dirs(dirs.unwrap_or_default());
+    let mut lenders = Vec::new();
+    for objects in list_alternates(&git_dir.subdirectory(b"objects")?)? {
+        for dir in objects.dirs {
+            lenders.extend(layout.place_of(dir)?.and_then(|place| place.git_dir));
         }
-
-        let mut alternates = BTreeSet::new();
-        for id in borrowers {
-            let dirs = layout.place_of(id)?.map(|place| place.dirs.clone());
-            let git_dir = layout.root.with_dirs(dirs.unwrap_or_default());
-            let lenders = list_alternates(&git_dir.subdirectory(b"objects")?)?;
-            alternates.extend(lenders.into_iter().flat_map(|lender| lender.dirs));
-        }
-        Ok(alternates)
     }
+    Ok(lenders)
 }
 
 /// Returns whether two states differ inside a git directory.
@@ -109,38 +136,40 @@ impl ChangedPaths {
 
         let mut files = BTreeSet::new();
         // For each side, the git directories that it has changed or borrows from, by path.
-        let mut used: [BTreeMap<Vec<u8>, Vec<FileId>>; 2] = Default::default();
-        let mut lenders: [BTreeSet<Vec<u8>>; 2] = Default::default();
+        let mut used: [BTreeMap<Vec<u8>, ContestedRepository>; 2] = Default::default();
         for side in BOTH_SIDES {
             // The join differs from one side in what the other side has changed.
             let changed = ChangedRecords::between(sides[side.other()].at, merged_state)?;
-            let mut git_dirs = changed.git_dirs(&mut layouts)?;
-            if git_dirs.is_empty() {
+            let mut uses = Vec::new();
+            for git_dir in changed.git_dirs(&mut layouts)? {
+                uses.push((git_dir, None));
+                let lenders = list_lenders(&mut layouts[side], git_dir)?;
+                uses.extend(lenders.into_iter().map(|lender| (lender, Some(git_dir))));
+            }
+            if uses.is_empty() {
                 return Ok(None);
             }
-            for dir in changed.alternates(&mut layouts[side])? {
-                if let Some(git_dir) = merged.place_of(dir)?.and_then(|place| place.git_dir) {
-                    git_dirs.insert(git_dir);
-                    lenders[side].extend(merged.path_of(git_dir)?);
-                }
-            }
-            for git_dir in git_dirs {
-                if let Some(place) = merged.place_of(git_dir)? {
-                    used[side].insert(place.path.clone(), place.dirs.clone());
+
+            for (git_dir, borrower) in uses {
+                let mut locate = |id| ContestedRepository::locate(id, &mut layouts, &mut merged);
+                let Some(mut found) = locate(git_dir)? else {
+                    continue;
+                };
+                found.borrowers[side].extend(borrower.map(locate).transpose()?.flatten());
+                match used[side].get_mut(&found.path) {
+                    Some(known) => known.absorb(found),
+                    None => drop(used[side].insert(found.path.clone(), found)),
                 }
             }
             files.extend(changed.files);
         }
 
         let mut this = Self::default();
-        let [first, second] = used;
-        for (path, dirs) in first {
-            if second.contains_key(&path) {
-                this.repositories.push(ContestedRepository {
-                    has_active_borrower: lenders.each_ref().map(|paths| paths.contains(&path)),
-                    path,
-                    dirs,
-                });
+        let [first, mut second] = used;
+        for (path, mut repository) in first {
+            if let Some(other) = second.remove(&path) {
+                repository.absorb(other);
+                this.repositories.push(repository);
             }
         }
         if this.repositories.is_empty() {

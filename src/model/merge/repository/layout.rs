@@ -151,6 +151,28 @@ impl<'a> RepositoryLayout<'a> {
         Ok(parent.map(|parent| join_paths(&parent.path, entry.name.as_bytes())))
     }
 
+    /// Returns the path that an entry of this state would have in `other`, which lacks it and may have moved its parents.
+    pub(super) fn path_after_return(
+        &mut self,
+        id: FileId,
+        other: &mut RepositoryLayout<'_>,
+    ) -> RecordResult<Vec<u8>> {
+        let at = self.root.at;
+        let mut below = Vec::new();
+        let mut current = id;
+        // The check for a place ends the walk on a cycle too.
+        while self.place_of(current)?.is_some()
+            && let Some(entry) = at.state.name_entry(at.src, current)?
+        {
+            below = join_paths(entry.name.as_bytes(), &below);
+            current = entry.parent;
+            if let Some(place) = other.place_of(current)? {
+                return Ok(join_paths(&place.path, &below));
+            }
+        }
+        Ok(below)
+    }
+
     /// Returns the path of the checkout that the entry `.git` of a directory stands for.
     pub(crate) fn checkout_of(&self, working_tree: &[u8]) -> RecordResult<Option<Vec<u8>>> {
         let path = join_paths(working_tree, b".git");
@@ -207,24 +229,39 @@ pub(super) fn list_alternates<'a>(
     while let Some(dir) = found.get(next).cloned() {
         next += 1;
         let text = if_here(dir.read(ALTERNATES))?.unwrap_or_default();
-        let Some(id) = dir.dirs.first().filter(|_| !text.is_empty()) else {
-            continue;
-        };
-        let Some(path) = layout.place_of(*id)?.map(|place| place.path.clone()) else {
-            continue;
-        };
-
-        let targets = text.lines().filter(|line| !line.starts_with(b"#"));
-        for candidate in targets.flat_map(|target| paths_in_volume(&path, target)) {
-            let lender = layout.root.subdirectory(&candidate)?;
-            let is_new = found.iter().all(|other| other.dirs != lender.dirs);
-            let has_objects = !candidate.is_empty() && !lender.dirs.is_empty();
-            if is_new && has_objects && found.len() <= ALTERNATES_MAX {
-                found.push(lender);
+        for line in text.lines() {
+            for lender in resolve_alternate(&mut layout, &dir, line)? {
+                let is_new = found.iter().all(|other| other.dirs != lender.dirs);
+                if is_new && found.len() <= ALTERNATES_MAX {
+                    found.push(lender);
+                }
             }
         }
     }
     Ok(found.split_off(1))
+}
+
+/// Lists the directories of the volume that a line in the alternates of the directory `objects` may mean.
+pub(super) fn resolve_alternate<'a>(
+    layout: &mut RepositoryLayout<'a>,
+    objects: &StateDirectory<'a>,
+    line: &[u8],
+) -> RecordResult<Vec<StateDirectory<'a>>> {
+    let id = objects
+        .dirs
+        .first()
+        .filter(|_| !line.is_empty() && !line.starts_with(b"#"));
+    let Some(path) = id.map(|id| layout.path_of(*id)).transpose()?.flatten() else {
+        return Ok(Vec::new());
+    };
+    let mut lenders = Vec::new();
+    for candidate in paths_in_volume(&path, line) {
+        let lender = layout.root.subdirectory(&candidate)?;
+        if !candidate.is_empty() && !lender.dirs.is_empty() {
+            lenders.push(lender);
+        }
+    }
+    Ok(lenders)
 }
 
 /// Lists the paths in the volume that `target` may mean, when a file in `dir` names it. An absolute

@@ -6,31 +6,34 @@ use std::collections::BTreeSet;
 
 use bstr::ByteSlice;
 
-use super::directory::RepositoryResult;
-use super::layout::ALTERNATES;
+use super::directory::{RepositoryResult, StateDirectory, components};
+use super::layout::{ALTERNATES, RepositoryLayout, resolve_alternate};
 use super::object_ids::RepositoryObjectId;
 use super::patch::TreePatch;
 use super::sides::{BOTH_SIDES, RepositorySide, RepositorySides, for_both};
+use crate::record::RecordResult;
 
 /// Lists the commits whose parents the repository need not have.
 const SHALLOW: &[u8] = b"shallow";
 
 pub(super) fn merge(repo: &RepositorySides<'_>, patch: &mut TreePatch) -> RepositoryResult<()> {
-    merge_set(repo, SHALLOW, patch, |side, line, own_lines| {
-        has_deepened(repo, side, line, own_lines)
+    merge_set(repo, SHALLOW, patch, |side, line, others| {
+        Ok((!has_deepened(repo, side.other(), line, others)).then(|| line.to_vec()))
     })?;
     // `git repack -a` copies only the borrowed objects that its own side uses.
     let alternates = [b"objects/", ALTERNATES].concat();
-    merge_set(repo, &alternates, patch, |_, _, _| false)
+    merge_set(repo, &alternates, patch, |side, line, others| {
+        follow_lender(repo, side, line, others)
+    })
 }
 
-/// Gives a file the lines of both sides, if both may use objects. A line that one side lacks
-/// goes only if `can_remove` allows it, given that side, the line and the side's remaining lines.
+/// Gives a file the lines of both sides, if both may use objects. `judge` decides what becomes of a
+/// line that only one side has, given that side, the line and the other side's lines.
 fn merge_set(
     repo: &RepositorySides<'_>,
     path: &[u8],
     patch: &mut TreePatch,
-    can_remove: impl Fn(RepositorySide, &[u8], &BTreeSet<&[u8]>) -> bool,
+    judge: impl Fn(RepositorySide, &[u8], &BTreeSet<&[u8]>) -> RecordResult<Option<Vec<u8>>>,
 ) -> RepositoryResult<()> {
     if !repo.changed.contains(path) || for_both(|side| repo.may_use_any_object(side))? != [true; 2]
     {
@@ -46,8 +49,13 @@ fn merge_set(
     for side in [later, later.other()] {
         let others = &in_side[side.other()];
         for line in texts[side].lines().filter(|line| seen.insert(*line)) {
-            if others.contains(line) || !can_remove(side.other(), line, others) {
-                merged.extend_from_slice(line);
+            let kept = if others.contains(line) {
+                Some(line.to_vec())
+            } else {
+                judge(side, line, others)?
+            };
+            if let Some(line) = kept {
+                merged.extend(line);
                 merged.push(b'\n');
             }
         }
@@ -58,6 +66,42 @@ fn merge_set(
         _ => patch.set_entry(repo.full_path(path), None),
     }
     Ok(())
+}
+
+/// Returns a side's line of the alternates as it must be after the other side's moves. Returns `None` if the line leads
+/// nowhere now, and one of `others` leads to its directory.
+fn follow_lender(
+    repo: &RepositorySides<'_>,
+    side: RepositorySide,
+    line: &[u8],
+    others: &BTreeSet<&[u8]>,
+) -> RecordResult<Option<Vec<u8>>> {
+    let resolve = |git_dir: &StateDirectory<'_>, line: &[u8]| {
+        let mut layout = RepositoryLayout::new(git_dir.volume_root());
+        let lenders = resolve_alternate(&mut layout, &git_dir.subdirectory(b"objects")?, line)?;
+        RecordResult::Ok(Vec::from_iter(
+            lenders.into_iter().flat_map(|lender| lender.dirs),
+        ))
+    };
+    let unchanged = Ok(Some(line.to_vec()));
+    let Some(&lender) = resolve(&repo.sides[side], line)?.first() else {
+        return unchanged;
+    };
+    // A removed lender comes back at its old path.
+    let Some(target) = RepositoryLayout::new(repo.merged.volume_root()).path_of(lender)? else {
+        return unchanged;
+    };
+    if resolve(&repo.merged, line)?.contains(&lender) {
+        return unchanged;
+    }
+
+    for other in others {
+        if resolve(&repo.merged, other)?.contains(&lender) {
+            return Ok(None);
+        }
+    }
+    let depth = components(&repo.full_path(b"objects")).count();
+    Ok(Some([b"../".repeat(depth), target].concat()))
 }
 
 /// Returns whether a side has the history of a commit down to its own `boundary`. `git prune` also

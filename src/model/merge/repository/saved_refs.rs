@@ -139,7 +139,14 @@ fn settling_commands(name: &[u8], node: &str, what: &str, is_current: bool) -> V
     let delete = vec!["update-ref", "-d", full_name];
     let commands = match full_name.strip_prefix("refs/heads/") {
         Some(branch) if is_current => vec![
-            vec!["merge", "--no-edit", branch],
+            // Two new repositories of one name share no commit, and git merges no staged changes.
+            vec![
+                "merge",
+                "--no-edit",
+                "--autostash",
+                "--allow-unrelated-histories",
+                branch,
+            ],
             vec!["branch", "-d", branch],
         ],
         Some(branch) => vec![vec!["branch", "-m", branch, new_name]],

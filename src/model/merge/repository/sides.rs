@@ -212,13 +212,21 @@ impl<'a> RepositorySides<'a> {
         let configs = for_both(|side| if_here(sides[side].read(CONFIG)))?;
         let formats = configs.map(|config| RepositoryFormat::parse(&config.unwrap_or_default()));
         let side_paths = BOTH_SIDES.map(|side| side_places[side].path.clone());
+
+        let mut has_active_borrower = [false; 2];
+        for side in BOTH_SIDES {
+            for borrower in &repository.borrowers[side] {
+                let borrower = Self::new(planner, roots, all_changes, borrower)?;
+                has_active_borrower[side] |= borrower.has_worked_below(b"", side)?;
+            }
+        }
         Ok(Self {
             path: repository.path.clone(),
             base: open(&base_place)?,
             merged: open(&merged_place)?,
             objects: for_both(|side| RepositoryObjects::new(&sides[side], formats[side].objects))?,
             formats,
-            has_active_borrower: repository.has_active_borrower,
+            has_active_borrower,
             sides,
             changed: all_changes.below(&side_paths, &repository.path),
             base_place,

@@ -10,6 +10,7 @@ use super::finder::{StoreFinder, StorePlace};
 use super::formats::{MemberPart, RENAMED_SQLITE};
 use super::note::StoreIdentity;
 use crate::merge::intent::IntentContext;
+use crate::record::change::RecordChange;
 use crate::record::model::Record;
 use crate::record::state::{NameEntry, RecordState};
 use crate::record::{RecordResult, RecordStore};
@@ -177,4 +178,43 @@ pub fn find_changed(
     stores.extend(reduced.recognized);
     stores.extend(reduced.unrecognized);
     stores.values().map(|store| store.follow(old)).collect()
+}
+
+/// Lists the stores of a state whose data `changes` would write, move or remove.
+///
+/// # Errors
+/// Fails if the state cannot be read.
+pub fn find_touched(
+    at: IntentContext<'_>,
+    changes: &[RecordChange],
+) -> RecordResult<Vec<StorePlace>> {
+    let mut finder = StoreFinder::new(at);
+    let mut stores = BTreeMap::new();
+    for change in changes {
+        let mut names = Vec::new();
+        if let RecordChange::Create {
+            id, parent, name, ..
+        }
+        | RecordChange::Move {
+            id, parent, name, ..
+        } = change
+        {
+            names.push(NameEntry {
+                id: *id,
+                parent: *parent,
+                name: name.clone(),
+            });
+        }
+        if let Some(id) = change
+            .id()
+            .filter(|_| !matches!(change, RecordChange::Field { .. }))
+        {
+            names.extend(at.state.name_entry(at.src, id)?);
+        }
+        for name in &names {
+            let found = find_data(&mut finder, name)?;
+            stores.extend(found.map(|(store, _)| (store.path.clone(), store)));
+        }
+    }
+    Ok(stores.into_values().collect())
 }

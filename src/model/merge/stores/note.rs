@@ -46,6 +46,15 @@ pub struct StoreSide {
 }
 
 impl StoreSide {
+    /// Returns the commit that has brought the side into the history. For the state of a pusher, that is the commit of the push.
+    #[must_use]
+    pub fn origin(&self) -> Dot {
+        Dot {
+            branch: self.dot.branch.real(),
+            ..self.dot
+        }
+    }
+
     /// Reads the side's members. Returns `None` if a cut has removed the commit.
     ///
     /// # Errors

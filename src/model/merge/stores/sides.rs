@@ -107,7 +107,7 @@ impl SideCandidate {
             }
             _ => false,
         };
-        has_no_news || other.has_seen(self.side.dot)
+        has_no_news || other.has_seen(self.side.dot) || other.has_seen(self.side.origin())
     }
 
     fn is_same_state(&self, other: &Self) -> bool {

@@ -2,17 +2,23 @@
 
 mod random;
 
+use cellfs_base::path::VolumePath;
 use cellfs_model::history::VolumeHistory;
 use cellfs_model::history::conflicts::PathConflict;
 use cellfs_model::history::stores::StoreChoice;
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::merge::stores::finder::StoreFinder;
+use cellfs_model::merge::stores::note::StoreIdentity;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::change::RecordChange;
+use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::*;
 use crate::ChangeRequest;
 use crate::committing::rule_switch;
 use crate::fs::history_tip;
+use crate::history::stores::OvertakenStore;
 
 /// Nodes of a cell that has the latest rules.
 struct StoreTestCell {
@@ -477,6 +483,40 @@ fn a_command_that_changes_an_open_store_counts_like_another_node() {
     node.release(ino, true);
     change(node, &[]);
     assert_eq!(cell.listed(), ["v: declared-directory n1 n1"]);
+}
+
+#[test]
+fn an_overtaken_state_that_a_cut_has_removed_is_an_incomplete_side() {
+    let cell = StoreTestCell::new(1, &VAULT);
+    let node = &cell.nodes[0];
+    let ino = walk(node, "v/a");
+    node.open(ino, true, false).unwrap();
+    let volume = node.volume();
+    let view = volume.view();
+    let at = IntentContext {
+        src: volume.source(&view),
+        state: &view.state,
+    };
+    let member = VolumePath::new(b"v/a").unwrap();
+    let place = StoreFinder::new(at).store_of(&member).unwrap().unwrap();
+    let overtaken = OvertakenStore {
+        identity: StoreIdentity::of(at, &place).unwrap(),
+        heads: vec![id_of(ObjectKind::Commit, b"a commit that is gone")],
+    };
+    volume
+        .lock()
+        .store_writers
+        .note_overtaken(overtaken, [ino].into());
+    node.write(ino, 0, b"late").unwrap();
+    node.release(ino, true);
+    change(node, &[]);
+
+    let conflict = list_conflicts(node).remove(0);
+    assert_eq!(conflict.copies.len(), 2);
+    assert_eq!(
+        conflict.store.unwrap().incomplete,
+        [conflict.copies[1].path.clone()]
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use cellfs_base::clock;
-use cellfs_base::id::{BranchId, Oid};
+use cellfs_base::id::Oid;
 use cellfs_base::stamp::Stamp;
 use cellfs_model::merge::directory_renames::{DirectoryRename, move_subtrees};
 use cellfs_model::merge::git_import::{self, ImportedChanges};
@@ -97,6 +97,7 @@ impl ReceiverSession<'_> {
         } else {
             next.keep_blobs(view, stage, &large_files)?;
         }
+        next.stores.pusher_state = pusher_state;
         let refs = &self.store.ref_table(view)?.stored;
         markers.push(refs.replace_all(PUSHED, Some(update.commit)));
         markers.push(refs.replace_all(PUSHED_STATE, pusher_state));
@@ -227,8 +228,8 @@ impl ReceiverSession<'_> {
         self.store
             .merge_content(stage, &mut alone, vec![update.commit], MERGE_MESSAGE)?;
         // Under the real dot, the state would claim to have seen the folder writes before the
-        // push. Real branch ids are odd, so the even neighbor is free.
-        let branch = BranchId(stamp.branch.0 & !1);
+        // push.
+        let branch = stamp.branch.of_pushers();
         let seen = record_commit::join_seen([&update.base.seen()[..], &[(branch, stamp.seq)]]);
         // Listing the pushes as carried makes a join drop the versions that later pushes replaced.
         let push = content.map(|content| UnrecordedCommit {
