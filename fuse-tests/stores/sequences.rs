@@ -4,7 +4,7 @@
 //! them. If the network is cut at any time, the store ends sound or listed.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use harness::net::{self, TestNetwork};
@@ -184,9 +184,19 @@ impl StoreSequence {
         );
         self.cut_history();
         let node = &self.nodes[self.rng.below(NODES)];
+        let mut choices = Vec::new();
         let mut states = Vec::new();
         for side in &conflict.copies {
-            states.push(self.program.verify(&side_directory(node, side)));
+            choices.push(side.path.to_string());
+            states.push(match conflict.store {
+                Some(_) => self.program.verify(&side_directory(node, side)),
+                None => self.verify_alone(&node.at(side.path.to_string())),
+            });
+        }
+        // A database that neither side has left with a log is one ordinary file, whose main version is a side too.
+        if conflict.store.is_none() {
+            choices.push("main".to_owned());
+            states.push(self.program.verify(&node.at(AROUND)));
         }
         let found = BTreeSet::from_iter(states.iter().flatten().cloned());
         assert!(
@@ -196,13 +206,20 @@ impl StoreSequence {
         );
 
         let chosen = self.rng.below(states.len());
-        let side = conflict.copies[chosen].path.to_string();
+        let side = choices.swap_remove(chosen);
         eprintln!("{} takes {side}", node.name());
         let store = node.at(conflict.path.to_string());
         node.cli(&["resolve", store.to_str().expect("text"), "--take", &side]);
         self.keys = states.swap_remove(chosen);
         self.await_arrival();
         self.check_all_nodes();
+    }
+
+    /// Checks a conflict copy as the only file of the store, and returns its keys.
+    fn verify_alone(&self, copy: &Path) -> BTreeSet<String> {
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::copy(copy, dir.path().join(self.program.store)).expect("copied");
+        self.program.verify(dir.path())
     }
 
     fn check_all_nodes(&self) {

@@ -375,7 +375,14 @@ pub(crate) fn write_batch(
             WriteBase::Shown(s) => changes.extend(if w.splits_off {
                 intent::write_as_new_file(sight, s, (kind, blob), w.spare_id)?
             } else {
-                intent::write_over(sight, w.id, s, (kind, blob), w.spare_id)?
+                let refresh = find_unseen_refresh(sight, s)?;
+                intent::write_over(
+                    sight,
+                    w.id,
+                    refresh.as_ref().unwrap_or(s),
+                    (kind, blob),
+                    w.spare_id,
+                )?
             }),
             WriteBase::Dots(base) => changes.push(RecordChange::Write {
                 id: w.id,
@@ -492,6 +499,27 @@ fn find_late_refreshes(
         }
     }
     Ok(refreshed)
+}
+
+/// Returns the version that has replaced a git index while a command was writing it, if that version is only another
+/// node's refresh. This is the reverse of [`find_late_refreshes`], and the write may replace such a version.
+fn find_unseen_refresh(
+    base: IntentContext<'_>,
+    seen: &VisibleEntry,
+) -> VolumeResult<Option<VisibleEntry>> {
+    if seen.name.as_bytes() != b"index" {
+        return Ok(None);
+    }
+    match visible::lookup(base.src, base.state, &seen.parents, &seen.name)? {
+        Some(now)
+            if now.id() == seen.id()
+                && now.versions != seen.versions
+                && is_refresh_of_index(base, seen, now.content())? =>
+        {
+            Ok(Some(now))
+        }
+        _ => Ok(None),
+    }
 }
 
 fn commit_message(batch: &CommitBatch, is_first: bool) -> String {

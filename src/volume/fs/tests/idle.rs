@@ -85,7 +85,11 @@ fn a_git_index_that_is_refreshed_during_a_merge_yields() {
     let other = index_after("echo 3 >f; git add f");
     assert_ne!(base, refreshed);
 
-    for (late, copies) in [(refreshed, 0), (other, 1)] {
+    for (early, late, copies) in [
+        (&staged, &refreshed, 0),
+        (&refreshed, &staged, 0),
+        (&staged, &other, 1),
+    ] {
         with_two_nodes(|a, b| {
             let write = |f: &VolumeFs, bytes: &[u8]| {
                 let ino = walk(f, "index");
@@ -99,9 +103,9 @@ fn a_git_index_that_is_refreshed_during_a_merge_yields() {
             meet(a, b);
             let ino = walk(b, "index");
             b.open(ino, true, false).unwrap();
-            write(a, &staged);
+            write(a, early);
             meet(a, b);
-            b.write(ino, 0, &late).unwrap();
+            b.write(ino, 0, late).unwrap();
             b.release(ino, true);
             meet(a, b);
             let files = tree_contents(b);
