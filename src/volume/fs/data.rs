@@ -12,8 +12,6 @@ use cellfs_model::record::model::FileKind;
 use super::errno::busy;
 use super::patches::{replace_content, write_bytes};
 use super::{FsResult, VolumeFs};
-use crate::committing::demand::DemandScope;
-use crate::committing::plan::CommitPurpose;
 use crate::committing::room;
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
@@ -340,8 +338,7 @@ impl VolumeFs {
                 // The content may be behind a new file that waits.
                 std::thread::sleep(WRITER_RETRY_AFTER);
             }
-            let scope = DemandScope::Inodes(inos.into_iter().chain(other).collect());
-            self.volume.commit(CommitPurpose::Call, scope)?;
+            self.commit_for_call(inos.into_iter().chain(other).collect())?;
         }
         Err(busy())
     }

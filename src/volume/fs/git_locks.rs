@@ -5,11 +5,14 @@
 //! directory a lock must exclude other nodes, and is replicated. Threads: any.
 
 use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
 use cellfs_model::merge::repository::layout::{has_locks_below, is_lock_name};
 use cellfs_model::record::change::PENDING_DOT;
 use cellfs_model::record::model::FileKind;
 
 use super::{FolderName, FsResult, VolumeFs};
+use crate::committing::demand::DemandScope;
+use crate::committing::plan::CommitPurpose;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::InodeNumber;
 use crate::local::is_local_inode;
@@ -21,8 +24,17 @@ impl VolumeFs {
             return Ok(false);
         }
 
-        let mut dir = at.dir;
-        let mut below: Option<EntryName> = None;
+        let found = self.find_git_directory(at.dir)?;
+        Ok(found
+            .is_some_and(|(_, below)| below.is_none_or(|name| has_locks_below(name.as_bytes()))))
+    }
+
+    /// Returns the innermost git directory at or above `dir`, with its entry that leads to `dir`.
+    fn find_git_directory(
+        &self,
+        mut dir: InodeNumber,
+    ) -> FsResult<Option<(InodeNumber, Option<EntryName>)>> {
+        let mut below = None;
         loop {
             let place = self.volume.lock().inode(dir)?.place.clone();
             // `git init` takes its first lock before the directory is complete.
@@ -30,14 +42,42 @@ impl VolumeFs {
                 .as_ref()
                 .is_some_and(|(_, name)| name.as_bytes() == b".git");
             if is_named_so || self.is_git_directory(dir)? {
-                return Ok(below.is_none_or(|name| has_locks_below(name.as_bytes())));
+                return Ok(Some((dir, below)));
             }
             let Some((parent, name)) = place else {
-                return Ok(false);
+                return Ok(None);
             };
             dir = parent;
             below = Some(name);
         }
+    }
+
+    /// Commits the files for which a call waits. A file that git replaces under a lock takes its whole git directory along,
+    /// because it may name objects and reftables that wait for the end of the command.
+    pub(super) fn commit_for_call(&self, inos: Vec<InodeNumber>) -> FsResult<()> {
+        let table = self.volume.lock();
+        let places = inos
+            .iter()
+            .filter_map(|ino| table.inodes.get(ino)?.place.as_ref());
+        let dirs = Vec::from_iter(
+            places
+                .map(|(dir, _)| *dir)
+                .filter(|dir| self.has_git_locks(*dir)),
+        );
+        drop(table);
+
+        let mut paths = Vec::new();
+        for dir in dirs {
+            if let Some((git_dir, _)) = self.find_git_directory(dir)? {
+                paths.push(VolumePath::from_names(&self.volume.lock().path_of(git_dir)));
+            }
+        }
+        if !paths.is_empty() {
+            self.volume
+                .commit(CommitPurpose::Call, DemandScope::Paths(paths))?;
+        }
+        self.volume
+            .commit(CommitPurpose::Call, DemandScope::Inodes(inos))
     }
 
     /// Returns whether the replicated entry at a name is a lock of git that another node has written.

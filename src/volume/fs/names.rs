@@ -15,8 +15,6 @@ use cellfs_model::record::model::FileKind;
 
 use super::patches::{FileDots, from_changes, mark_copy};
 use super::{FolderName, FsResult, VolumeFs, link, save, stale_entry};
-use crate::committing::demand::DemandScope;
-use crate::committing::plan::CommitPurpose;
 use crate::error::VolumeError;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{ChildEntry, InodeNumber, VolumeInode};
@@ -265,8 +263,7 @@ impl VolumeFs {
             }
             inos.extend(copies);
             drop(table);
-            let scope = DemandScope::Inodes(inos);
-            if self.volume.commit(CommitPurpose::Call, scope).is_err() {
+            if self.commit_for_call(inos).is_err() {
                 // Removing files must work on a full disk.
                 break;
             }

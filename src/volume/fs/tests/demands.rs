@@ -130,6 +130,35 @@ fn no_read_or_merge_publishes_half_of_a_git_command() {
 }
 
 #[test]
+fn a_list_of_reftables_that_cannot_wait_takes_its_tables_along() {
+    identity::with_two_nodes(|a, b| {
+        let git_dir = a.mkdir(ROOT_INO, b".git", 0o755, ME).unwrap().ino;
+        put(a, ".git/list", "first");
+        sync(a.volume(), b.volume());
+        // Two nodes that repair one merge write equal versions, and a second save over those needs a commit.
+        for node in [a, b] {
+            put(node, ".git/list", "repaired");
+            node.volume().flush_all().unwrap();
+        }
+        sync(b.volume(), a.volume());
+
+        let volume = a.volume();
+        volume.pause_commits();
+        volume
+            .git_gate
+            .take_lock(git_dir, &EntryName::new("list.lock").unwrap());
+        put(a, ".git/table", "refs");
+        let heads = volume.view().head_ids();
+        for text in ["table", "compacted"] {
+            put(a, ".git/next", text);
+            rename(a, ".git/next", ".git/list");
+        }
+        assert_ne!(volume.view().head_ids(), heads);
+        assert!(is_committed(volume, ".git/table"));
+    });
+}
+
+#[test]
 fn a_panic_under_the_lock_of_the_table_stops_writes_and_commits() {
     let dir = tempfile::tempdir().unwrap();
     let first = volume(dir.path(), 1);
