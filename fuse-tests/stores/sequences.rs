@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use harness::net::{self, TestNetwork};
-use harness::{RunningNode, SOON, TestCluster, rounds, wait_converged};
+use harness::{RunningNode, SOON, TestCluster, rounds, wait_converged, wait_converged_apart};
 use testkit::{SeededRng, read_seed};
 
 use super::programs::{self, StoreProgram, run_script, try_script};
@@ -106,7 +106,12 @@ impl StoreSequence {
         for group in BTreeSet::from(self.groups) {
             let members = (0..NODES).filter(|node| self.groups[*node] == group);
             let members = Vec::from_iter(members.map(|node| &self.nodes[node]));
-            wait_converged(&members, "cell", 2 * SOON);
+            // A node cuts the history by itself, so a commit can be on its way when the network is cut.
+            if members.len() < NODES {
+                wait_converged_apart(&members, "cell", 2 * SOON);
+            } else {
+                wait_converged(&members, "cell", 2 * SOON);
+            }
             for member in members {
                 run_script(
                     "find . -type f -exec cat {} + >/dev/null",

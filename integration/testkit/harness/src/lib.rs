@@ -44,7 +44,7 @@ use tempfile::TempDir;
 use cleanup::{OrphanGuard, TrackedProcess};
 pub use machine::{IoCount, cpu_seconds, free_port, memory_mib};
 pub use testkit::{rounds, sized};
-pub use waiting::{wait_converged, wait_until};
+pub use waiting::{wait_converged, wait_converged_apart, wait_until};
 
 /// Timeout for events that normally take far less than a second.
 pub const SOON: Duration = Duration::from_secs(90);

@@ -32,6 +32,20 @@ pub fn wait_until(
 
 /// Waits until the nodes show the same commit of a volume, with nothing left to commit or fetch.
 pub fn wait_converged(nodes: &[&RunningNode], volume: &str, within: Duration) -> Duration {
+    wait_for_agreement(nodes, volume, within, |behind| behind == 0)
+}
+
+/// Like [`wait_converged`], for nodes that are cut off from others. They may have heard of a commit that they cannot fetch.
+pub fn wait_converged_apart(nodes: &[&RunningNode], volume: &str, within: Duration) -> Duration {
+    wait_for_agreement(nodes, volume, within, |_| true)
+}
+
+fn wait_for_agreement(
+    nodes: &[&RunningNode],
+    volume: &str,
+    within: Duration,
+    may_be_behind: fn(u64) -> bool,
+) -> Duration {
     let mut last = Vec::new();
     let mut agreed_before = false;
     let begin = Instant::now();
@@ -46,7 +60,7 @@ pub fn wait_converged(nodes: &[&RunningNode], volume: &str, within: Duration) ->
                 && v.view == last[0].view
                 && heads(at) == heads(0)
                 && v.dirty == 0
-                && v.behind == 0
+                && may_be_behind(v.behind)
         });
         // One pass is no snapshot: the first node may change while the last is queried.
         if same && agreed_before {
