@@ -13,6 +13,7 @@ use testkit::fresh_noise;
 use super::history::{clone, stores};
 use super::{
     ATTRIBUTES, EXPIRED, commit, days_later, failure, file_log, gc, json_field, kept, remove,
+    retention,
 };
 
 const MONTH: [&str; 4] = ["retention", "--keep-within", "30d", "--history"];
@@ -212,4 +213,28 @@ fn file_deleted_under_a_clock_that_is_behind_stays_for_the_period() {
 
     a.cli(&restore("film.bin", &written));
     assert!(fs::read(a.at("film.bin")).expect("read") == content);
+}
+
+#[slow]
+#[needs::fuse]
+#[test]
+fn lone_node_lets_nothing_expire_by_itself_in_the_hour_after_a_leap() {
+    let lab = TestCluster::new();
+    let a = lab.first("a");
+    a.cli(&MONTH);
+    commit(&a, ".gitattributes", ATTRIBUTES);
+    commit(&a, "notes", "first version");
+    commit(&a, "film.bin", fresh_noise(100_000));
+    remove(&a, "film.bin");
+    commit(&a, "notes", "second version");
+    let count_expired = |node: &RunningNode| retention(node, &[]).expired.versions;
+
+    // The hour outlasts a restart.
+    let a = days_later(days_later(a.stop(), 200).stop(), 200);
+    std::thread::sleep(Duration::from_secs(25));
+    assert!(count_expired(&a) == 1 && stores(&a, "first version"));
+    assert_eq!(clock_warnings(&a), "");
+
+    let a = a.stop().clock_ahead(&format!("+{}h", 200 * 24 + 2)).start();
+    wait_until(SOON, || count_expired(&a) == 0, || a.cli(&["retention"]));
 }

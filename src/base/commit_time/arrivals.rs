@@ -22,6 +22,9 @@ const FIRST_COMMIT_DOUBT_MS: u64 = 86_400_000;
 /// The same for any other commit.
 const ANY_COMMIT_DOUBT_MS: u64 = 2 * 365 * 86_400_000;
 
+/// A step forward by more than this is a *gap*: the machine was off, or its clock is wrong.
+const GAP_MS: u64 = 86_400_000;
+
 /// A commit that this node has not had before.
 #[derive(Clone, Debug, Default)]
 pub struct ArrivingCommit {
@@ -94,6 +97,10 @@ impl ArrivalEntry {
     }
 }
 
+fn is_gap(from_ms: u64, to_ms: u64) -> bool {
+    to_ms > from_ms.saturating_add(GAP_MS)
+}
+
 fn is_plausible(claimed_ms: u64, floor_ms: u64, arrived_ms: u64) -> bool {
     floor_ms <= claimed_ms.saturating_add(TOLERANCE_MS)
         && claimed_ms <= arrived_ms.saturating_add(TOLERANCE_MS)
@@ -109,6 +116,8 @@ pub struct ArrivalLog {
     branches: BTreeMap<BranchId, Vec<usize>>,
     /// The latest reading of this run, which may have no entry.
     clock_ms: Option<u64>,
+    /// The reading that followed the latest gap.
+    gap_end_ms: Option<u64>,
     /// Whether this run has recorded the reading of another clock.
     has_foreign_reading: bool,
     /// This many entries are on their way to the disk, and cannot change.
@@ -134,6 +143,16 @@ impl ArrivalLog {
         }
         self.entries.push(entry);
         let is_own = entry.last.seq > 0 || entry.kind != ArrivalKind::Skewed;
+        // The time between two commits says nothing about the clock.
+        if is_own
+            && entry.last.seq == 0
+            && self
+                .readings
+                .last()
+                .is_some_and(|last| is_gap(last, clock_ms))
+        {
+            self.gap_end_ms = Some(clock_ms);
+        }
         self.readings.push(clock_ms, is_own);
     }
 
@@ -141,7 +160,7 @@ impl ArrivalLog {
     pub fn note_clock(&mut self, now_ms: u64) {
         if self
             .clock_ms
-            .is_none_or(|before| self.readings.is_notable(before, now_ms))
+            .is_none_or(|before| is_gap(before, now_ms) || self.readings.is_notable(before, now_ms))
         {
             self.record_last_reading();
             self.push(ArrivalEntry::READING, now_ms);
@@ -160,6 +179,12 @@ impl ArrivalLog {
     #[must_use]
     pub fn leap_ms(&self) -> Option<u64> {
         self.readings.leap_ms()
+    }
+
+    /// Returns the first reading after the clock last moved forward by more than a day.
+    #[must_use]
+    pub fn gap_end_ms(&self) -> Option<u64> {
+        self.gap_end_ms
     }
 
     /// Returns the latest true time at which this node's clock can have shown `reading_ms`.

@@ -29,10 +29,12 @@ const SKEW_S_MAX: u64 = 300;
 const STEP_MS: u64 = 30_000;
 /// How long a node without connected members distrusts its clock after a leap.
 const LEAP_DOUBT_MS: u64 = 86_400_000;
+/// How long its automatic work waits after a smaller leap, so that NTP can correct the clock.
+const GAP_DOUBT_MS: u64 = 3_600_000;
 
 /// How the only member of a cell treats its clock after a leap forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LoneClock {
+enum LoneClock {
     /// The clock counts as right, as it does for a command.
     Trusted,
     /// The clock may be wrong, so automatic work waits.
@@ -181,17 +183,31 @@ impl ClockWatch {
             .volumes
             .all()
             .iter()
-            .find_map(|volume| self.check_own_clock(volume, LoneClock::Doubted).err());
+            .find_map(|volume| self.check_leap(volume, LoneClock::Doubted).err());
         members.chain(leap).collect()
+    }
+
+    /// Returns whether automatic expiry and cuts must wait, because no member is connected to confirm a leap of the clock.
+    /// Every weekend is such a leap, so only one of more than a year causes a warning.
+    pub(crate) fn delays_automatic_work(&self, volume: &Volume) -> bool {
+        let now_ms = clock::now_ms();
+        // After a suspend, this may be the first task to see the clock.
+        let gap_end_ms = volume.commit_times().update(|log| {
+            log.note_clock(clock::now_ms());
+            log.gap_end_ms()
+        });
+        let is_recent = gap_end_ms.is_some_and(|ms| ms.abs_diff(now_ms) < GAP_DOUBT_MS);
+        is_recent && self.members.connected().is_empty()
+            || self.check_leap(volume, LoneClock::Doubted).is_err()
     }
 
     /// Fails if this node's clock has just leapt forward, and no member is connected to contradict the clock. The only
     /// member of a cell still obeys a command.
-    pub(crate) fn check_own_clock(
-        &self,
-        volume: &Volume,
-        lone_clock: LoneClock,
-    ) -> Result<(), String> {
+    pub(crate) fn check_own_clock(&self, volume: &Volume) -> Result<(), String> {
+        self.check_leap(volume, LoneClock::Trusted)
+    }
+
+    fn check_leap(&self, volume: &Volume, lone_clock: LoneClock) -> Result<(), String> {
         let leap_ms = volume.repo().commit_times().read(ArrivalLog::leap_ms);
         let age_ms = leap_ms.and_then(|ms| clock::now_ms().checked_sub(ms));
         if age_ms.is_none_or(|ms| ms >= LEAP_DOUBT_MS) || !self.members.connected().is_empty() {

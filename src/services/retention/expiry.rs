@@ -20,7 +20,7 @@ use cellfs_storage::chunk::Sha256;
 use cellfs_volume::removal::expire::ExpiryOrder;
 use cellfs_volume::{Volume, VolumeResult};
 
-use super::clocks::{ClockWatch, LoneClock, TICK};
+use super::clocks::{ClockWatch, TICK};
 use super::presence::PresenceTracker;
 use super::reports::{ContentAmount, ExpiryReport};
 use super::survey::{ContentSurvey, ContentSurveyor};
@@ -134,11 +134,7 @@ impl ExpiryService {
         if !schedule.is_due(heads, settings_digest, Instant::now()) {
             return;
         }
-        if self
-            .clocks
-            .check_own_clock(volume, LoneClock::Doubted)
-            .is_err()
-        {
+        if self.clocks.delays_automatic_work(volume) {
             return;
         }
         let (blocked, survey_time) = match jobs::round(self.timed_pass(volume)).await {
@@ -167,7 +163,7 @@ impl ExpiryService {
             Ok(())
         })
         .await?;
-        match self.clocks.check_own_clock(volume, LoneClock::Trusted) {
+        match self.clocks.check_own_clock(volume) {
             Ok(()) => Ok(self.timed_pass(volume).await?.0),
             Err(why) => Ok(ExpiryReport {
                 blocked: Some(why),

@@ -18,7 +18,7 @@ use cellfs_storage::git::gc;
 use cellfs_volume::removal::{CutPlan, HistoryRule};
 use cellfs_volume::{Volume, VolumeResult};
 
-use super::clocks::{ClockWatch, LoneClock, TICK};
+use super::clocks::{ClockWatch, TICK};
 use super::inquiry::CutInquiry;
 use super::local_history::{RETRY_PAUSE_MAX, cut_pause};
 use super::majority;
@@ -84,7 +84,7 @@ impl HistoryCutter {
         mut plan: CutPlan,
     ) -> CommandResult<Result<CutPlan, String>> {
         let may_ask = majority::check(&self.members, &self.members.connected())
-            .and_then(|()| self.clocks.check_own_clock(volume, LoneClock::Trusted));
+            .and_then(|()| self.clocks.check_own_clock(volume));
         if let Err(why) = may_ask {
             return Ok(Err(why));
         }
@@ -167,10 +167,7 @@ impl HistoryCutter {
             .is_some_and(|(planned_rule, due)| *planned_rule == rule && *due > Instant::now());
         if is_waiting
             || self.members.connected().iter().any(goes_first)
-            || self
-                .clocks
-                .check_own_clock(volume, LoneClock::Doubted)
-                .is_err()
+            || self.clocks.delays_automatic_work(volume)
         {
             return;
         }

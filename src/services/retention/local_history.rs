@@ -13,7 +13,7 @@ use cellfs_base::sync::lock;
 use cellfs_volume::Volume;
 use cellfs_volume::removal::HistoryRule;
 
-use super::clocks::{LoneClock, TICK};
+use super::clocks::TICK;
 use super::inquiry::{CutInquiry, LastReview};
 
 /// This node's clock may be this far ahead of the members that confirm it.
@@ -53,7 +53,7 @@ impl CutInquiry {
             let answer = self
                 .ask_to_cut(name, rule, rule.policy.horizon_ms(now_ms), now_ms)
                 .await;
-            match answer.and_then(|()| self.clocks.check_own_clock(volume, LoneClock::Trusted)) {
+            match answer.and_then(|()| self.clocks.check_own_clock(volume)) {
                 Ok(()) => {
                     confirmed = Some(rule.clone());
                     pause = cut_pause(rule);
