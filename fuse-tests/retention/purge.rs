@@ -392,3 +392,26 @@ fn purge_on_a_full_disk_loses_nothing_and_completes_with_room() {
         assert!(fs::read(b.at(format!("kept-{n}"))).expect("read") == *bytes);
     }
 }
+
+#[slow]
+#[needs::fuse]
+#[test]
+fn a_version_that_was_in_use_during_its_cut_leaves_the_disk_afterwards() {
+    let lab = TestCluster::new();
+    let a = lab.first("a");
+    commit(&a, "config", SECRET);
+    let open = File::open(a.at("config")).expect("opened");
+    remove(&a, "config");
+    commit(&a, "other", "later");
+    a.cli(&["retention", "--keep-within", "1s", "--history"]);
+    let is_cut = || {
+        a.cli(&["gc"]);
+        failure(&a, &["purge", "--volume", "cell", "config", "--dry-run"])
+            .1
+            .contains("nothing to purge")
+    };
+    wait_until(SOON, is_cut, || a.cli(&["retention"]));
+    assert!(stores(&a, SECRET));
+    drop(open);
+    wait_until(SOON, || !stores(&a, SECRET), || a.log());
+}

@@ -349,7 +349,7 @@ impl RunningPrune {
         Ok(())
     }
 
-    /// Returns the lingering versions after this prune, if a purge waits for them.
+    /// Returns the lingering versions after this prune, and the purges that wait for them.
     fn find_lingering(&self) -> LingeringVersions {
         let done = lock(&self.remover.progress);
         let has_new_blobs = !self.lingering_blobs.is_empty();
@@ -359,10 +359,7 @@ impl RunningPrune {
                 || (has_old_blobs && done.lingering.purges.contains(note))
         };
         let notes = self.removals.purges.iter().map(|(note, _)| note.to);
-        let purges: BTreeSet<Oid> = notes.filter(waits).collect();
-        if purges.is_empty() {
-            return LingeringVersions::default();
-        }
+        let purges = notes.filter(waits).collect();
         let blobs = self.lingering_blobs.clone();
         LingeringVersions { blobs, purges }
     }
@@ -394,8 +391,11 @@ impl RunningPrune {
         self.local.save(self.remover.repo.path())?;
         let pruned: BTreeSet<Oid> = self.removals.notes().map(|note| note.to).collect();
         let lingering = self.find_lingering();
-        // Only memory knows the lingering versions, so after a restart their purges need another prune.
-        let finished = &pruned - &lingering.purges;
+        // Only memory knows the lingering versions, so after a restart their cuts and purges need another prune.
+        let mut finished = &pruned - &lingering.purges;
+        if !lingering.blobs.is_empty() {
+            finished.retain(|id| self.removals.cuts.iter().all(|(note, _)| note.to != *id));
+        }
         write_ids(&self.remover.store.dir.join(PRUNED_FILE), &finished)?;
         let mut done = lock(&self.remover.progress);
         done.pruned = pruned;
