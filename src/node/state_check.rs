@@ -19,7 +19,7 @@ const JOURNALS: &str = "volumes/*/journal/*";
 const SHALLOW_FILES: &str = "volumes/*/git/shallow";
 
 /// The recorded files, each with what it holds. `*` stands for every name in a directory.
-const RECORDED_FILES: [(&str, &str); 14] = [
+const RECORDED_FILES: [(&str, &str); 15] = [
     ("node.key", "this node's identity"),
     ("tokens", "the tokens of cellfs volume url"),
     ("tags", "this node's tags"),
@@ -34,6 +34,10 @@ const RECORDED_FILES: [(&str, &str); 14] = [
     ("volumes/*/content/away", "the list of copies"),
     ("volumes/*/lfs/heads", "the index of large files"),
     ("volumes/*/lfs/locks", "git-lfs locks"),
+    (
+        "volumes/*/void-purges",
+        "the list of a forgotten node's purges",
+    ),
 ];
 
 /// The files of [`state_text`].

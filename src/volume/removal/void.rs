@@ -13,7 +13,7 @@ use cellfs_base::sync::lock;
 use cellfs_model::record::refs::RefValue;
 use cellfs_model::record::removal::HistoryRemovals;
 
-use super::{HistoryRemover, read_ids, write_ids};
+use super::{HistoryRemover, read_whole_ids, write_ids};
 use crate::VolumeResult;
 use crate::history::ancestry::RecordFinder;
 use crate::history::view::View;
@@ -63,12 +63,16 @@ pub(super) struct VoidPurges {
     author_of: HashMap<Oid, Option<NodeId>>,
     /// The content of the file.
     stored: BTreeSet<Oid>,
+    /// The file is damaged, so each purge of an unknown author counts as void.
+    is_damaged: bool,
 }
 
 impl VoidPurges {
     pub(super) fn load(dir: &Path) -> Self {
+        let stored = read_whole_ids(&dir.join(VOID_FILE));
         Self {
-            stored: read_ids(&dir.join(VOID_FILE)),
+            is_damaged: stored.is_none(),
+            stored: stored.unwrap_or_default(),
             ..Self::default()
         }
     }
@@ -103,14 +107,14 @@ impl HistoryRemover {
         removals: &HistoryRemovals,
     ) -> VolumeResult<BTreeSet<Oid>> {
         let state = &mut *lock(&self.void_purges);
-        if state.authors.forgotten.is_empty() && state.stored.is_empty() {
+        if state.authors.forgotten.is_empty() && state.stored.is_empty() && !state.is_damaged {
             return Ok(BTreeSet::new());
         }
 
         let mut void = BTreeSet::new();
         // The oldest note comes first, because an extension shares the fate of the purges that it extends.
         for (note, _) in removals.purges.iter().rev() {
-            let was_void = state.stored.contains(&note.to);
+            let was_void = state.is_damaged || state.stored.contains(&note.to);
             let is_void = if let Some(extended) = removals.extended_by(note) {
                 !extended.is_disjoint(&void)
             } else if !was_void && lock(&self.progress).erased.contains(&note.to) {
@@ -133,7 +137,10 @@ impl HistoryRemover {
             void.extend(is_void.then_some(note.to));
         }
 
-        if void != state.stored {
+        // While a volume opens, its view may still be empty.
+        let is_rebuilt = state.is_damaged && !removals.purges.is_empty();
+        if void != state.stored || is_rebuilt {
+            state.is_damaged = false;
             if !state.stored.is_subset(&void) {
                 // A settled dispute has made a purge valid, whose content is now left over.
                 lock(&self.progress).rewritten.clear();

@@ -372,6 +372,20 @@ fn purged_version_is_not_offered() {
 }
 
 #[test]
+fn damaged_list_of_void_purges_spares_the_purges_of_unknown_authors() {
+    let mut pair = half_arrived_talk();
+    let selection = PurgeSelection::Versions(path("talk"), Some(u64::MAX));
+    let plan = pair.desktop.plan_purge(&selection).unwrap();
+    assert!(pair.desktop.commit_purge(selection, plan).unwrap());
+    pair.send_commits();
+    let file = pair.root.path().join("laptop/void-purges");
+    pair.crash_laptop(move |_| std::fs::write(file, b"damaged").unwrap());
+    assert_eq!(pair.laptop.removals().unwrap().void.len(), 1);
+    pair.crash_laptop(|_| ());
+    assert_eq!(pair.laptop.removals().unwrap().void.len(), 1);
+}
+
+#[test]
 fn damaged_file_of_holds_shows_the_current_state() {
     let mut pair = half_arrived_talk();
     pair.cut_link();
