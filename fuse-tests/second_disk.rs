@@ -28,6 +28,7 @@ fn content_moves_to_the_second_disk_and_is_not_claimed_without_it() {
         .args(["--content-dir".as_ref(), disk.as_os_str()])
         .start();
     node.write("after", &after);
+    node.cli(&["volume", "create", "films"]);
     node.cli(&["sync"]);
     assert!(disk_use(&disk) >= 16 << 20);
     assert_eq!(chunk_bytes(&node), 0);
@@ -49,6 +50,13 @@ fn content_moves_to_the_second_disk_and_is_not_claimed_without_it() {
     assert!(!node.try_cli(&["node", "leave"]).status.success());
     let purge = node.try_cli(&["volume", "purge", "--volume", "cell", "before", "--yes"]);
     assert!(!purge.status.success() && node.at("before").exists());
+    assert!(
+        !node
+            .try_cli(&["volume", "remove", "films", "--yes"])
+            .status
+            .success()
+    );
+    assert!(!node.cli(&["status"]).contains("was removed"));
     drop(nodes.remove(0).stop());
     node.write("meanwhile", &meanwhile);
     assert_eq!(fs::read_dir(&disk).expect("listed").count(), 0);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use harness::observers::{fetch_route, url_token_header};
+use harness::observers::{fetch_route, url_token_header, wait_for_health};
 use harness::{RunningNode, SOON, TestCluster, run, wait_until};
 
 fn has_volume(node: &RunningNode, id: &str) -> bool {
@@ -106,6 +106,7 @@ fn a_removal_frees_every_disk_and_spares_changes_that_it_has_not_seen() {
     wait_until_freed(&b, "old");
     let warns = || c.cli(&["status"]).contains("volume old was removed");
     wait_until(SOON, warns, || c.cli(&["status"]));
+    wait_for_health(&c, "yellow", &["volume-removed"]);
     assert!(refusal(&c, &["sync", "--volume", "old"]).contains("was removed"));
     let saved = lab.path("saved");
     c.cli(&[
@@ -357,4 +358,26 @@ fn a_node_keeps_a_removed_volume_that_it_protects_or_has_from_a_backup() {
     server.cli(&["volume", "protect", "--off", "--volume", "archive"]);
     wait_until_freed(&server, "films");
     wait_until_freed(&server, "archive");
+}
+
+#[needs::fuse]
+#[test]
+fn the_voter_of_a_removed_volume_blocks_nothing() {
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    a.cli(&["volume", "create", "trial"]);
+    let dir = lab.mount_point("trial");
+    let folder = dir.to_str().expect("UTF-8");
+    a.cli(&["mount", folder, "--volume", "trial"]);
+    a.cli(&["order", &format!("{folder}/db"), "--voters", a.name()]);
+    a.cli(&["umount", folder]);
+    a.cli(&["volume", "remove", "trial", "--yes"]);
+    wait_until_freed(&b, "trial");
+    let name = a.name().to_owned();
+    a.stop();
+
+    b.cli(&["node", "forget", &name, "--yes"]);
+    b.cli(&["order", b.at("db").to_str().expect("UTF-8")]);
+    b.write("db/file", "ordered by a new voter");
+    wait_for_health(&b, "green", &[]);
 }

@@ -227,6 +227,11 @@ fn remove(args: &RemoveVolumeArgs) -> CommandResult<()> {
         dry_run: false,
     })?;
     note_unconfirmed(&report.unconfirmed);
+    if let Some(reason) = &report.kept {
+        print_note(format!(
+            "Warning: this node still has the volume, because {reason}"
+        ));
+    }
     args.show.print(&report, |report| {
         print_line(format!(
             "Removed volume {}, which took {} here. {OTHERS_MAY_KEEP}",

@@ -49,6 +49,7 @@ use crate::replication::traffic::{PAUSE_WARNING, may_be_receiving, own_backlog};
 use crate::retention::clocks::ClockWatch;
 use crate::roles::RoleService;
 use crate::uploads::UploadService;
+use crate::volume_removal::describe_stranded_changes;
 use crate::volumes::content_disk::ContentDisk;
 use crate::volumes::{MountedFolders, VolumeService};
 
@@ -225,6 +226,8 @@ impl HealthService {
             LimitsStatus::of(volume)?.describe_excess(&self.volumes.name_of(volume.name()))
         });
         reasons.extend(full.map(|why| reason(Yellow, "quota-full", why)));
+        let stranded = describe_stranded_changes(&self.volumes).into_iter();
+        reasons.extend(stranded.map(|why| reason(Yellow, "volume-removed", why)));
         let stuck = volumes
             .iter()
             .filter_map(|volume| volume.warnings().line("prune"));

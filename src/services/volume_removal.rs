@@ -41,8 +41,10 @@ use crate::mirrors::MirrorService;
 use crate::objects::ObjectService;
 use crate::replication::{ReplicationService, ReplicatorMessage};
 use crate::retention::survey::ContentSurveyor;
+use crate::roles::RoleService;
 use crate::roles::hosts::REMOVED_PREFIX;
 use crate::settings::SettingsService;
+use crate::volumes::content_disk::ContentDisk;
 use crate::volumes::{MountedFolders, VolumeService};
 
 /// The value of such a setting is the time of the removal that the node has obeyed, in decimal.
@@ -75,6 +77,9 @@ pub struct VolumeRemovalReport {
     pub nodes: Vec<String>,
     /// The members that learn of the removal when they return.
     pub unconfirmed: Vec<String>,
+    /// Why this node still has the removed volume, if that is unexpected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept: Option<String>,
 }
 
 /// The content of a volume on one node. The JSON form is the value of the setting.
@@ -94,15 +99,20 @@ struct VolumeContent {
 }
 
 impl VolumeContent {
+    /// Reads what the removals of a volume have given up.
+    fn read_given_up(roles: &RoleService, id: &VolumeName) -> Self {
+        let text = roles.setting_text(&format!("{REMOVED_PREFIX}{id}"));
+        serde_json::from_str(&text.unwrap_or_default()).unwrap_or_default()
+    }
+
+    fn has_commit(&self, dot: Dot) -> bool {
+        let mut commits = self.commits.iter();
+        commits.any(|commit| commit.branch == dot.branch && commit.seq >= dot.seq)
+    }
+
     /// Returns whether all of this content is within `given_up`.
     fn is_within(&self, given_up: &Self) -> bool {
-        let is_seen = |dot: &Dot| {
-            given_up
-                .commits
-                .iter()
-                .any(|commit| commit.branch == dot.branch && commit.seq >= dot.seq)
-        };
-        self.commits.iter().all(is_seen)
+        self.commits.iter().all(|dot| given_up.has_commit(*dot))
             && (self.objects.is_none() || self.objects == given_up.objects)
     }
 
@@ -114,6 +124,27 @@ impl VolumeContent {
             _ => self.time_ms > restored_ms,
         }
     }
+}
+
+/// Returns a warning for each removed volume that has changes which the removal had not seen. No other node gets those.
+pub(crate) fn describe_stranded_changes(volumes: &VolumeService) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for volume in volumes.all() {
+        let id = volume.name();
+        if !volumes.roles.is_removed(id) {
+            continue;
+        }
+        let given_up = VolumeContent::read_given_up(&volumes.roles, id);
+        let heads = volume.view().head_dots();
+        if !heads.into_iter().all(|dot| given_up.has_commit(dot)) {
+            let name = volumes.name_of(id);
+            warnings.push(format!(
+                "volume {name} was removed, so its latest changes are only on this node; \
+                 copy what you need, then run: cellfs volume remove {name}"
+            ));
+        }
+    }
+    warnings
 }
 
 /// The remains of a volume that this node has deleted.
@@ -238,9 +269,7 @@ impl VolumeRemover {
     }
 
     fn read_given_up(&self, id: &VolumeName) -> VolumeContent {
-        let settings = self.settings.current();
-        let value = settings.get(&format!("{REMOVED_PREFIX}{id}"));
-        serde_json::from_slice(value.unwrap_or_default()).unwrap_or_default()
+        VolumeContent::read_given_up(&self.volumes.roles, id)
     }
 
     fn deletion_key(&self, id: &VolumeName) -> String {
@@ -368,6 +397,7 @@ impl VolumeRemover {
             );
         }
         self.volumes.require_current_members("remove a volume")?;
+        ContentDisk(&self.options.state).require_presence()?;
         self.volumes.make_room().await?;
         let measure = self.blocking(move |this| {
             volume.flush_all()?;
@@ -395,6 +425,7 @@ impl VolumeRemover {
             bytes,
             nodes,
             unconfirmed: Vec::new(),
+            kept: None,
         };
         if command.dry_run {
             return Ok(report);
@@ -418,15 +449,23 @@ impl VolumeRemover {
             .update(&format!("{REMOVED_PREFIX}{id}"), extend)
             .await?;
         report.unconfirmed = unconfirmed.into_iter().map(|member| member.name).collect();
-        report.removed = self.delete_and_note(id).await?;
-        if !report.removed && self.options.backups.is_none() {
-            let name = report.name;
-            let what = format!(
-                "volume {name} is removed, but has changed meanwhile, so this node keeps it"
-            );
-            return Err(CommandError::failed(what).hint(format!(
-                "to delete the changes too: cellfs volume remove {name}"
-            )));
+
+        // The other nodes are deleting the volume now, so the command must not report a failure.
+        let name = &report.name;
+        match self.delete_and_note(id).await {
+            Ok(true) => report.removed = true,
+            Ok(false) if self.options.backups.is_some() => {}
+            Ok(false) => {
+                report.kept = Some(format!(
+                    "it has changed meanwhile; to delete the changes too: cellfs volume remove {name}"
+                ));
+            }
+            Err(error) => {
+                report.kept = Some(format!(
+                    "the deletion has failed, and will be repeated: {}",
+                    error.what
+                ));
+            }
         }
         Ok(report)
     }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{RoleService, tags};
 use crate::members::find_member;
+use crate::settings::map::CellSettings;
 
 pub(crate) const SETTING_PREFIX: &str = "hosts/";
 /// A removed volume has a setting below this prefix, and no hosts.
@@ -56,6 +57,12 @@ pub(crate) fn require_reachable_host(
         .hint("start one of them, or give the volume's content up with: cellfs node forget NODE"))
 }
 
+/// Returns whether some settings mark a volume as removed.
+#[must_use]
+pub fn is_removed_in(settings: &CellSettings, volume: &VolumeName) -> bool {
+    settings.get(&format!("{REMOVED_PREFIX}{volume}")).is_some()
+}
+
 impl RoleService {
     /// Returns the selection of a volume's hosts, or `None` if all nodes are hosts.
     pub fn volume_hosts(&self, volume: &VolumeName) -> Option<VolumeHosts> {
@@ -78,8 +85,7 @@ impl RoleService {
 
     /// Returns whether the cell's settings mark a volume as removed.
     pub fn is_removed(&self, volume: &VolumeName) -> bool {
-        let key = format!("{REMOVED_PREFIX}{volume}");
-        self.settings.current().get(&key).is_some()
+        is_removed_in(&self.settings.current(), volume)
     }
 
     /// Returns whether a member is to store a volume.

@@ -55,6 +55,15 @@ impl OrderingConfig {
         Ok((!self.directories.is_empty()).then_some(value))
     }
 
+    /// Leaves out the directories of removed volumes. Returns `None` if no other is left, because the voters then have no work.
+    pub(super) fn without_removed(
+        mut self,
+        is_removed: impl Fn(&VolumeName) -> bool,
+    ) -> Option<Self> {
+        self.directories.retain(|(volume, _)| !is_removed(volume));
+        (!self.directories.is_empty()).then_some(self)
+    }
+
     pub(super) fn directories_of(&self, volume: &VolumeName) -> Vec<OrderedDirectory> {
         let own = self.directories.iter().filter(|(name, _)| *name == *volume);
         own.map(|(_, directory)| directory.clone()).collect()

@@ -20,6 +20,7 @@ use super::voter::COPIED_LOG;
 use super::voter::LocalVoter;
 use super::wire::{GroupAnswer, GroupCall, GroupReply, GroupRequest, VoterRequest};
 use crate::members::MemberService;
+use crate::roles::hosts::is_removed_in;
 use crate::settings::SettingsService;
 use crate::settings::map::CellSettings;
 
@@ -75,9 +76,11 @@ impl VoterGroup {
         let mut decoded = lock(&self.state.decoded);
         decoded.take_if(|(source, _)| !Arc::ptr_eq(source, &settings));
         let decode = || {
+            let is_removed = |volume: &_| is_removed_in(&settings, volume);
+            let config = OrderingConfig::decode(settings.get(config::KEY));
             (
                 settings.clone(),
-                OrderingConfig::decode(settings.get(config::KEY)),
+                config.and_then(|config| config.without_removed(is_removed)),
             )
         };
         decoded.get_or_insert_with(decode).1.clone()

@@ -43,13 +43,10 @@ impl OrderingService {
     ) -> CommandResult<Vec<MemberInfo>> {
         let roles = self.roles.clone();
         let update = move |value: Option<&[u8]>| {
-            let Some(mut config) = edit(OrderingConfig::decode(value))? else {
-                return Ok(None);
-            };
-            config
-                .directories
-                .retain(|(volume, _)| !roles.is_removed(volume));
-            config.encode()
+            let config = OrderingConfig::decode(value);
+            let config =
+                config.and_then(|config| config.without_removed(|volume| roles.is_removed(volume)));
+            edit(config)?.map_or(Ok(None), |config| config.encode())
         };
         let unconfirmed = self.settings.update(config::KEY, update).await?;
         let _the_job_repeats_it = self.apply_config().await;
@@ -422,11 +419,7 @@ impl OrderingService {
         new.seats = new.seats.max(seats);
         self.check_voters(&new.voters, &names)?;
         let mut volumes = Vec::new();
-        for (name, OrderedDirectory { path, .. }) in old
-            .directories
-            .into_iter()
-            .filter(|(volume, _)| !self.roles.is_removed(volume))
-        {
+        for (name, OrderedDirectory { path, .. }) in old.directories {
             let volume = self.volumes.require(Some(name.clone()))?;
             let question = BeginRequest::question(&name, &path);
             self.gather(&volume, &members, &question).await?;
