@@ -215,6 +215,26 @@ fn a_tree_that_expands_to_billions_of_files_is_refused() {
 }
 
 #[test]
+fn such_a_tree_is_also_refused_in_an_ancestor_that_claims_to_be_by_a_node() {
+    let cell = LocalCell::new(1);
+    let leaf = cell.tree(&files(&[("f", "x")]));
+    let tree = (0..40).fold(leaf, |below, _| {
+        cell.raw_tree(&[("40000 a", below), ("40000 b", below)])
+    });
+    let person = "a <a@cellfs> 1 +0000";
+    let text = format!(
+        "tree {tree}\nauthor {person}\ncommitter {person}\ncellfs-dot 00000000000000a1 1\n\nmany\n"
+    );
+    let parent = cell.put(ObjectKind::Commit, text.into_bytes());
+    let update = cell.update(0, "refs/heads/main", Some(cell.commit(Some(parent), leaf)));
+    let refusal = cell
+        .send(0, vec![update], false)
+        .remove(0)
+        .expect_err("refused");
+    assert!(refusal.contains("repeated directories"), "{refusal}");
+}
+
+#[test]
 fn an_unwritable_ref_is_reported_and_written_after_the_repair() {
     let mut cell = LocalCell::new(1);
     let commit = cell.push_files(0, "heads/main", None, &[("a", "1")]);

@@ -9,8 +9,8 @@ use crate::record::RecordResult;
 use crate::record::git_tree;
 use crate::record::git_tree::TreeEntry;
 
-/// Most paths that one push may add by repeating identical subtrees.
-pub const REPEATED_PATHS_MAX: u64 = 2_000_000;
+/// Most paths that one push may add by repeating identical subtrees. The import needs about 3 kB of memory for each.
+pub const REPEATED_PATHS_MAX: u64 = 100_000;
 
 /// Returns the pairs of entries that differ between two directories.
 fn differing_entries(

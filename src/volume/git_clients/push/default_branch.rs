@@ -9,7 +9,6 @@ use cellfs_model::record::ref_markers::{DEFAULT, MAIN, put_note};
 
 use super::ReceiverSession;
 use super::import::BranchUpdate;
-use super::verdict::check_folder_can_show;
 use crate::history::view::View;
 use crate::{RefVerdict, VolumeResult};
 
@@ -40,7 +39,7 @@ impl ReceiverSession<'_> {
         }
         let target = table.visible.get(name).map(|entry| entry.to);
         let verdict = match target {
-            Some(commit) => check_folder_can_show(&view, commit)?,
+            Some(commit) => self.check_folder_can_show(&view, commit)?,
             None if view.commit.is_none() => Ok(()),
             None => Err("the branch does not exist".to_owned()),
         };

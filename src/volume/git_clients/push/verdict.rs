@@ -7,6 +7,7 @@ use cellfs_base::name::SNAPSHOT_DIR_NAME;
 use cellfs_base::ref_name::{self, BRANCHES};
 use cellfs_model::merge::pushed_tree::{REPEATED_PATHS_MAX, count_repeated_paths};
 use cellfs_model::merge::ref_table::RefTable;
+use cellfs_model::merge::view::dot_of;
 use cellfs_model::record::{git_commit, git_tree};
 
 use super::{ReceiverSession, RefVerdict, default_branch};
@@ -74,7 +75,7 @@ impl ReceiverSession<'_> {
                 && verdict.is_ok()
                 && default.as_ref() == Some(&update.name)
             {
-                *verdict = check_folder_can_show(view, new)?;
+                *verdict = self.check_folder_can_show(view, new)?;
             }
         }
         if atomic && verdicts.iter().any(Result::is_err) {
@@ -151,24 +152,54 @@ fn describe_stale(update: &RequestedRefUpdate, current: Option<Oid>) -> String {
     format!("cannot lock ref '{}': {cause}; fetch first", update.name)
 }
 
-/// Checks that the folder can show the tree of a commit.
-pub(super) fn check_folder_can_show(view: &View, commit: Oid) -> VolumeResult<RefVerdict> {
-    let objs = &*view.stage;
-    let tree = git_commit::read(objs, &commit)?.tree;
-    let has_reserved =
-        |tree| git_tree::find(objs, tree, SNAPSHOT_DIR_NAME).is_ok_and(|e| e.is_some());
-    // A volume that already has the reserved name may keep the name.
-    if has_reserved(&tree) && !has_reserved(&view.tree) {
-        return Ok(Err(
-            ".cellfs at the top is the folder's own name; use another: git mv .cellfs NAME"
-                .to_owned(),
-        ));
+impl ReceiverSession<'_> {
+    /// Counts the paths that repeated directories add to the folder, and to the new commits whose trees the node walks.
+    fn count_expanded_paths(&self, view: &View, commit: Oid) -> VolumeResult<u64> {
+        let objs = &*view.stage;
+        let mut count =
+            count_repeated_paths(objs, view.tree, git_commit::read(objs, &commit)?.tree)?;
+        let mut known = self.export.head_commits(view)?;
+        known.extend(view.contents());
+        for id in self.store.graph(objs).range(&[commit], &known)? {
+            let new = git_commit::read(objs, &id)?;
+            // Only a commit with the header of a node is compared with its parent.
+            if count <= REPEATED_PATHS_MAX && id != commit && dot_of(&new).is_some() {
+                let parent = new
+                    .parents
+                    .first()
+                    .map(|parent| git_commit::read(objs, parent));
+                let old = parent
+                    .and_then(Result::ok)
+                    .map_or(view.tree, |parent| parent.tree);
+                count = count.saturating_add(count_repeated_paths(objs, old, new.tree)?);
+            }
+        }
+        Ok(count)
     }
-    if count_repeated_paths(objs, view.tree, tree)? > REPEATED_PATHS_MAX {
-        return Ok(Err(format!(
-            "repeated directories in this commit expand to more than {REPEATED_PATHS_MAX} paths; \
-             push the commit to a branch that the folder does not show"
-        )));
+
+    /// Checks that the folder can show the tree of a commit.
+    pub(super) fn check_folder_can_show(
+        &self,
+        view: &View,
+        commit: Oid,
+    ) -> VolumeResult<RefVerdict> {
+        let objs = &*view.stage;
+        let tree = git_commit::read(objs, &commit)?.tree;
+        let has_reserved =
+            |tree| git_tree::find(objs, tree, SNAPSHOT_DIR_NAME).is_ok_and(|e| e.is_some());
+        // A volume that already has the reserved name may keep the name.
+        if has_reserved(&tree) && !has_reserved(&view.tree) {
+            return Ok(Err(
+                ".cellfs at the top is the folder's own name; use another: git mv .cellfs NAME"
+                    .to_owned(),
+            ));
+        }
+        if self.count_expanded_paths(view, commit)? > REPEATED_PATHS_MAX {
+            return Ok(Err(format!(
+                "repeated directories in these commits expand to more than {REPEATED_PATHS_MAX} paths; \
+             push them to a branch that the folder does not show"
+            )));
+        }
+        Ok(Ok(()))
     }
-    Ok(Ok(()))
 }
