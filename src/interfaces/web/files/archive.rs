@@ -21,8 +21,9 @@ use cellfs_volume::fs::by_path::PathRefusal;
 use flate2::Compression;
 use flate2::write::DeflateEncoder;
 use hyper::{Response, StatusCode};
+use rawzip::extra_fields::ExtraFieldId;
 use rawzip::time::UtcDateTime;
-use rawzip::{CompressionMethod, ZipArchiveWriter};
+use rawzip::{CompressionMethod, Header, ZipArchiveWriter};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{Sender, channel};
 
@@ -35,6 +36,9 @@ use crate::web::request::{PageRequest, VolumePlace};
 
 const BUFFER_BYTES: usize = 256 << 10;
 const LISTED_AT_ONCE: usize = 10_000;
+/// More than the headers of the blocks add to 4 GiB.
+const DEFLATE_OVERHEAD_BYTES_MAX: u64 = 8 << 20;
+const EMPTY_DEFLATE_BLOCK: [u8; 5] = [0, 0, 0, 0xff, 0xff];
 
 const REGULAR_FILE: u32 = 0o100_000;
 const SYMBOLIC_LINK: u32 = 0o120_000;
@@ -269,10 +273,22 @@ impl ArchivePacker {
             .archive
             .new_file(name)
             .compression_method(CompressionMethod::DEFLATE);
-        let file = file
+        let mut file = file
             .unix_permissions(mode)
             .last_modified(UtcDateTime::from_unix(modified));
+        let padding = match &content {
+            StoredContent::Buffered(_) => None,
+            StoredContent::Streamed(reader) => count_zip64_padding(reader.len()),
+        };
+        if padding.is_some() {
+            // Only this field tells a reader of a pipe that the sizes after the content have 64 bits.
+            let field = file.extra_field(ExtraFieldId::ZIP64, &[0; 16], Header::LOCAL);
+            file = field.map_err(io::Error::other)?;
+        }
         let (mut entry, settings) = file.start().map_err(io::Error::other)?;
+        for _ in 0..padding.unwrap_or(0) {
+            entry.write_all(&EMPTY_DEFLATE_BLOCK)?;
+        }
         // Most large files are compressed already.
         let level = match content {
             StoredContent::Buffered(_) => Compression::fast(),
@@ -284,6 +300,14 @@ impl ArchivePacker {
         encoder.finish()?;
         entry.finish(descriptor).map(drop).map_err(io::Error::other)
     }
+}
+
+/// Returns `None` if an uncompressed entry of this length is certain to fit sizes of 32 bits. Otherwise returns the number
+/// of empty blocks with which the entry is certain not to fit, because its header must say so in advance.
+fn count_zip64_padding(len: u64) -> Option<u64> {
+    let missing = u64::from(u32::MAX).saturating_sub(len);
+    (missing < DEFLATE_OVERHEAD_BYTES_MAX)
+        .then(|| missing.div_ceil(EMPTY_DEFLATE_BLOCK.len() as u64))
 }
 
 /// Writes all of the content. Blocking.
@@ -303,4 +327,19 @@ pub(super) fn copy_content(content: StoredContent, to: &mut impl Write) -> io::R
         done += bytes.len() as u64;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_near_the_limit_of_32_bits_is_padded_beyond_it() {
+        let limit = u64::from(u32::MAX);
+        let lengths = [limit / 2, limit - 11, limit, 2 * limit];
+        assert_eq!(
+            lengths.map(count_zip64_padding),
+            [None, Some(3), Some(0), Some(0)]
+        );
+    }
 }
