@@ -1,6 +1,7 @@
 //! Tests of tokens, read-only members and `--before-accept`, with curl and git as clients.
 
 mod before_accept;
+mod costly_files;
 mod link_ends;
 mod link_terms;
 mod links;

@@ -1,4 +1,4 @@
-//! `cellfs hook`: the programs that git runs for a push or a merge, and the node's helper for inotify events.
+//! `cellfs hook`: the programs that git runs for a push or a merge, and the node's own helpers.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use cellfs_base::event_helper;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_interfaces::git::hook;
+use cellfs_interfaces::web::decoder::ContentDecoder;
 use cellfs_services::mirrors::drivers;
 use cellfs_services::volumes::git_setup::HOOK_NAMES;
 use clap::{Args, ValueEnum};
@@ -30,6 +31,10 @@ enum HookName {
     Merge,
     /// Started by a node, not by git: raises inotify events for remote changes
     RaiseEvents,
+    /// Started by a node: parses a text for the web page
+    ParseMarkdown,
+    /// Started by a node: makes a thumbnail for the web page
+    ReducePhoto,
 }
 
 /// Returns the command line that is meant if git has run the program under the name of a hook.
@@ -45,6 +50,8 @@ pub(super) fn run(args: &HookArgs) -> CommandResult<()> {
         HookName::ProcReceive => hook::proc_receive(),
         HookName::Merge => merge(args),
         HookName::RaiseEvents => event_helper::serve().map_err(CommandError::failed),
+        HookName::ParseMarkdown => Ok(ContentDecoder::Markdown.serve()?),
+        HookName::ReducePhoto => Ok(ContentDecoder::Thumbnail.serve()?),
     }
 }
 

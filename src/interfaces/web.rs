@@ -10,6 +10,7 @@
 mod address;
 mod cell;
 mod conflicts;
+pub mod decoder;
 mod error;
 mod files;
 mod guest;
@@ -85,7 +86,7 @@ pub struct WebGateway {
     guests: Arc<GuestUploads>,
     archive_slots: Arc<ArchiveSlots>,
     /// Limits the photos that are being reduced.
-    thumbnail_slots: Arc<Semaphore>,
+    decoder_slots: Arc<Semaphore>,
     events: Arc<EventService>,
     tokens: Arc<TokenService>,
     sessions: Arc<SessionTable>,
@@ -115,7 +116,7 @@ impl WebGateway {
             files: services.files.clone(),
             guests: services.guests.clone(),
             archive_slots: Arc::default(),
-            thumbnail_slots: Arc::new(Semaphore::new(files::thumbnail::DECODERS_MAX)),
+            decoder_slots: Arc::new(Semaphore::new(decoder::DECODERS_MAX)),
             events: services.cell.events.clone(),
             tokens: services.cell.tokens.clone(),
             sessions,

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use cellfs_base::listing::ListingQuery;
-use cellfs_base::{tasks, text_file};
+use cellfs_base::text_file;
 use cellfs_services::files::{PathContents, StoredContent};
 use hyper::{Response, StatusCode};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
@@ -16,6 +16,7 @@ use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 use super::preview::{SHOWN_BYTES_MAX, picture_type};
 use crate::api::media_type_of;
 use crate::http::{ResponseBody, build_response};
+use crate::web::decoder::ContentDecoder;
 use crate::web::error::{PageError, PageResult};
 use crate::web::policy::PolicyException;
 use crate::web::request::{PageRequest, VolumePlace};
@@ -24,6 +25,10 @@ const STYLE: &str = include_str!("../assets/markdown.css");
 /// Further pictures become links.
 const EMBEDDED_BYTES_MAX: usize = 8 << 20;
 const PICTURES_MAX: usize = 100;
+/// Further links to files become text. A short relative link can stand for a long path.
+const ADDRESS_BYTES_MAX: usize = 4 << 20;
+/// A text of the greatest length has about half as many, unless its tables leave out most cells.
+const EVENTS_MAX: usize = 400_000;
 
 pub(super) fn is_markdown(place: &VolumePlace<'_>) -> bool {
     matches!(
@@ -95,19 +100,49 @@ fn find_place<'a>(file: &VolumePlace<'a>, address: &str) -> Option<VolumePlace<'
         .then_some(place)
 }
 
-/// Parses a text, with its HTML as code.
-fn parse(text: &str) -> Vec<Event<'static>> {
-    let options =
-        Options::ENABLE_TABLES | Options::ENABLE_STRIKETHROUGH | Options::ENABLE_TASKLISTS;
-    let defuse = |event| match event {
-        Event::Start(Tag::HtmlBlock) => Event::Start(Tag::CodeBlock(CodeBlockKind::Indented)),
-        Event::End(TagEnd::HtmlBlock) => Event::End(TagEnd::CodeBlock),
-        Event::Html(source) | Event::InlineHtml(source) => Event::Text(source),
-        other => other,
+/// Parses a text, with its HTML and its front matter as code.
+fn parse(text: &str) -> impl Iterator<Item = Event<'_>> {
+    let options = Options::ENABLE_TABLES
+        | Options::ENABLE_STRIKETHROUGH
+        | Options::ENABLE_TASKLISTS
+        | Options::ENABLE_FOOTNOTES
+        | Options::ENABLE_YAML_STYLE_METADATA_BLOCKS
+        | Options::ENABLE_PLUSES_DELIMITED_METADATA_BLOCKS;
+    // A link within the frame would open a new window, so a footnote has only its label.
+    let label = |before: &'static str, name| {
+        vec![
+            Event::InlineHtml(before.into()),
+            Event::Text(name),
+            Event::InlineHtml("</sup>".into()),
+        ]
     };
-    Parser::new_ext(text, options)
-        .map(|event| defuse(event).into_static())
-        .collect()
+    Parser::new_ext(text, options).flat_map(move |event| match event {
+        Event::Start(Tag::HtmlBlock | Tag::MetadataBlock(_)) => {
+            vec![Event::Start(Tag::CodeBlock(CodeBlockKind::Indented))]
+        }
+        Event::End(TagEnd::HtmlBlock | TagEnd::MetadataBlock(_)) => {
+            vec![Event::End(TagEnd::CodeBlock)]
+        }
+        Event::Html(source) | Event::InlineHtml(source) => vec![Event::Text(source)],
+        Event::FootnoteReference(name) => label("<sup>", name),
+        Event::Start(Tag::FootnoteDefinition(name)) => label("<aside><sup>", name),
+        Event::End(TagEnd::FootnoteDefinition) => vec![Event::InlineHtml("</aside>".into())],
+        other => vec![other],
+    })
+}
+
+/// Parses the content of a file for [`decode_events`]. Returns `None` if it has too many elements.
+pub(in crate::web) fn encode_events(bytes: &[u8]) -> Option<Vec<u8>> {
+    let text = text_file::decode(bytes);
+    let events = Vec::from_iter(parse(&text).take(EVENTS_MAX + 1));
+    postcard::to_extend(&events, Vec::new())
+        .ok()
+        .filter(|_| events.len() <= EVENTS_MAX)
+}
+
+fn decode_events(bytes: &[u8]) -> Option<Vec<Event<'static>>> {
+    let events: Vec<Event<'_>> = postcard::from_bytes(bytes).ok()?;
+    Some(events.into_iter().map(Event::into_static).collect())
 }
 
 /// Returns the content of the pictures that the text names, as `data:` addresses.
@@ -151,6 +186,7 @@ fn rewrite_addresses(
     let mut rewritten = Vec::new();
     // For each open link or picture, the event that closes it, if any.
     let mut ends = Vec::new();
+    let mut room = ADDRESS_BYTES_MAX;
     for (index, event) in events.into_iter().enumerate() {
         match event {
             Event::Start(
@@ -170,9 +206,11 @@ fn rewrite_addresses(
                 let is_in_link = !ends.is_empty();
                 let is_outside = link_type == pulldown_cmark::LinkType::Email
                     || resolve(file.path.as_bytes(), &dest_url) == MarkdownTarget::Outside;
-                let inside = || {
-                    find_place(file, &dest_url)
-                        .map(|place| place.link("files").at(at).to_string().into())
+                let mut inside = || {
+                    let place = (room > 0).then(|| find_place(file, &dest_url))??;
+                    let address = place.link("files").at(at).to_string();
+                    room = room.saturating_sub(address.len());
+                    Some(address.into())
                 };
                 let address = if is_outside {
                     Some(dest_url.clone())
@@ -210,16 +248,27 @@ pub(crate) async fn send(request: &PageRequest) -> PageResult<Response<ResponseB
     let file = request.place()?;
     let at = request.fields.text("at");
     let at = at.as_deref();
+    let failed =
+        |error: &dyn std::fmt::Display| PageError::new(StatusCode::SERVICE_UNAVAILABLE, error);
+    let slot = request.gateway.decoder_slots.acquire().await;
+    let _slot = slot.map_err(|error| failed(&error))?;
     let text = match file.read(at, ListingQuery::default()).await? {
         PathContents::File {
             content: StoredContent::Buffered(bytes),
             ..
-        } if bytes.len() <= SHOWN_BYTES_MAX => text_file::decode(&bytes),
+        } if bytes.len() <= SHOWN_BYTES_MAX => bytes.to_vec(),
         _ => return Err(PageError::invalid("this is not a short text")),
     };
-    let events = tasks::spawn_blocking(move || parse(&text)).await;
-    let events =
-        events.map_err(|error| PageError::new(StatusCode::INTERNAL_SERVER_ERROR, error))?;
+    let events = ContentDecoder::Markdown
+        .run(text)
+        .await
+        .map_err(|error| failed(&error))?;
+    let events = events.as_deref().and_then(decode_events);
+    let events = events.unwrap_or_else(|| {
+        vec![Event::Text(
+            "This text is too complex for a preview. Download it instead.".into(),
+        )]
+    });
     let pictures = load_pictures(&file, at, &events).await;
     let mut content = String::new();
     pulldown_cmark::html::push_html(
@@ -275,11 +324,25 @@ mod tests {
         }
     }
 
+    fn render(text: &str) -> String {
+        let events = decode_events(&encode_events(text.as_bytes()).unwrap()).unwrap();
+        let mut rendered = String::new();
+        pulldown_cmark::html::push_html(&mut rendered, events.into_iter());
+        rendered
+    }
+
+    #[test]
+    fn front_matter_and_footnotes_keep_their_text() {
+        assert_eq!(
+            render("---\ntags: trip\n---\nA claim.[^<a>]\n\n[^<a>]: Smith"),
+            "<pre><code>tags: trip\n</code></pre>\n<p>A claim.<sup>&lt;a&gt;</sup></p>\n\
+             <aside><sup>&lt;a&gt;</sup>\n<p>Smith</p>\n</aside>"
+        );
+    }
+
     #[test]
     fn html_stays_text() {
-        let mut rendered = String::new();
-        let events = parse("<script>x</script>\n\na <img src=x onerror=y> b");
-        pulldown_cmark::html::push_html(&mut rendered, events.into_iter());
+        let rendered = render("<script>x</script>\n\na <img src=x onerror=y> b");
         assert!(
             !rendered.contains("<script") && !rendered.contains("<img"),
             "{rendered}"

@@ -14,13 +14,12 @@ use super::preview::PICTURE_BYTES_MAX;
 use crate::api::media_type_of;
 use crate::http::{ResponseBody, build_response};
 use crate::web::address::PageAddress;
+use crate::web::decoder::ContentDecoder;
 use crate::web::error::{PageError, PageResult};
 use crate::web::layout::redirect;
 use crate::web::policy::PolicyException;
 use crate::web::request::{PageRequest, VolumePlace};
 
-/// The most photos in memory at once.
-pub(crate) const DECODERS_MAX: usize = 2;
 /// A smaller photo is sent as it is.
 const REDUCED_BYTES_MIN: u64 = 64 << 10;
 /// The decoder needs up to 8 bytes for each pixel, whatever the size of the result.
@@ -46,12 +45,7 @@ pub(crate) async fn send(request: &PageRequest) -> PageResult<Response<ResponseB
     let at = request.fields.text("at");
     let failed =
         |error: &dyn std::fmt::Display| PageError::new(StatusCode::SERVICE_UNAVAILABLE, error);
-    let slot = request
-        .gateway
-        .thumbnail_slots
-        .clone()
-        .acquire_owned()
-        .await;
+    let slot = request.gateway.decoder_slots.clone().acquire_owned().await;
     let slot = slot.map_err(|error| failed(&error))?;
     let (description, content) = match place.read(at.as_deref(), ListingQuery::default()).await? {
         PathContents::File {
@@ -61,12 +55,13 @@ pub(crate) async fn send(request: &PageRequest) -> PageResult<Response<ResponseB
         } if description.size <= PICTURE_BYTES_MAX => (description, content),
         _ => return Err(PageError::invalid("this is not a picture")),
     };
-    let reduced = tasks::spawn_blocking(move || {
-        let _slot = slot;
+    let loaded = tasks::spawn_blocking(move || {
         let mut photo = Vec::new();
-        copy_content(content, &mut photo).map(|()| reduce(&photo))
+        copy_content(content, &mut photo).map(|()| (photo, slot))
     });
-    let reduced = reduced.await.map_err(|error| failed(&error))?;
+    let loaded = loaded.await.map_err(|error| failed(&error))?;
+    let (photo, _slot) = loaded.map_err(|error| failed(&error))?;
+    let reduced = ContentDecoder::Thumbnail.run(photo).await;
     let Some(bytes) = reduced.map_err(|error| failed(&error))? else {
         // The browser may know a variant of the format that the decoder does not.
         return Ok(redirect(place.link("content").at(at.as_deref())));
@@ -79,7 +74,7 @@ pub(crate) async fn send(request: &PageRequest) -> PageResult<Response<ResponseB
 }
 
 /// Returns a small JPEG of a large one. Pure.
-fn reduce(photo: &[u8]) -> Option<Vec<u8>> {
+pub(in crate::web) fn reduce(photo: &[u8]) -> Option<Vec<u8>> {
     let mut decoder = Decoder::new(photo);
     decoder.read_info().ok()?;
     let info = decoder.info()?;
