@@ -99,6 +99,8 @@ pub struct TlsFiles {
     pub key: PathBuf,
     /// Whether the node makes and renews both files itself.
     pub is_self_signed: bool,
+    /// The host of the public URL, which a self-signed certificate names too.
+    pub public_host: Option<String>,
 }
 
 /// The validated options of a node. Paths are absolute, and TLS files come in pairs.
@@ -269,11 +271,13 @@ impl ConfigLayer {
                 cert: resolve_path("--tls-cert", cert)?,
                 key: resolve_path("--tls-key", key)?,
                 is_self_signed: false,
+                public_host: None,
             }),
             (None, None) => (self.tls_self_signed == Some(true)).then(|| TlsFiles {
                 cert: state.join("tls-cert.pem"),
                 key: state.join("tls-key.pem"),
                 is_self_signed: true,
+                public_host: proxy.public_url.as_ref().map(|url| url.host().to_owned()),
             }),
             (Some(_), None) => return Err(ConfigError::HalfTls("tls-cert", "tls-key")),
             (None, Some(_)) => return Err(ConfigError::HalfTls("tls-key", "tls-cert")),

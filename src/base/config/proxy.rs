@@ -50,6 +50,8 @@ pub struct PublicUrl {
     scheme: &'static str,
     /// The host, with the port and the path if given.
     location: String,
+    /// The name or the address, without brackets.
+    host: String,
 }
 
 impl PublicUrl {
@@ -79,7 +81,18 @@ impl PublicUrl {
             return Err("the URL may have only a host, a port and a path, all in ASCII");
         }
         let location = location.to_owned();
-        Ok(Self { scheme, location })
+        let host = host.trim_matches(['[', ']']).to_owned();
+        Ok(Self {
+            scheme,
+            location,
+            host,
+        })
+    }
+
+    /// Returns the name or the address that a certificate for the URL must have.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        &self.host
     }
 
     /// Returns the URL with `USER:PASSWORD` in it.

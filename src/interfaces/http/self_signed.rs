@@ -1,7 +1,7 @@
 //! Makes the certificate of `--tls-self-signed`.
 //!
 //! The certificate stays until shortly before its expiry, also when the machine's addresses change,
-//! because every browser asks again about a new one.
+//! because every browser asks again about a new one. Only a new host in the public URL replaces it.
 
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
@@ -26,10 +26,17 @@ pub(super) fn is_current(validity: CertificateValidity) -> bool {
     (validity.first..validity.last - RENEWAL_S).contains(&now)
 }
 
-/// Writes a new key and a certificate for the machine's present addresses. Blocking.
+/// Writes a new key and a certificate for the public URL and the machine's present addresses. Blocking.
 pub(super) fn create(files: &TlsFiles) -> CommandResult<()> {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let mut names = vec!["localhost".to_owned()];
+    // A certificate has no names with a final dot.
+    names.extend(
+        files
+            .public_host
+            .iter()
+            .map(|host| host.trim_end_matches('.').to_owned()),
+    );
     names.extend(interfaces.iter().map(|found| found.ip().to_string()));
     let mut params = CertificateParams::new(names).map_err(CommandError::bug)?;
     params.distinguished_name.push(DnType::CommonName, "cellfs");
@@ -71,6 +78,7 @@ mod tests {
             cert: dir.path().join("cert"),
             key: dir.path().join("key"),
             is_self_signed: true,
+            public_host: Some("nas.example".to_owned()),
         };
         let start = || {
             PortCertificate::load(files.clone()).unwrap();
@@ -78,6 +86,23 @@ mod tests {
         };
         let mut known = start();
         assert_eq!(start(), known);
+        for (host, stays) in [
+            ("127.0.0.1", true),
+            ("NAS.example", true),
+            ("other.example", false),
+        ] {
+            let public_host = Some(host.to_owned());
+            PortCertificate::load(TlsFiles {
+                public_host,
+                ..files.clone()
+            })
+            .unwrap();
+            assert_eq!(
+                certificate_fingerprint(&files.cert).unwrap() == known,
+                stays,
+                "{host}"
+            );
+        }
         for (path, content) in [
             (&files.cert, "damaged".to_owned()),
             (&files.key, String::new()),

@@ -15,10 +15,11 @@ use cellfs_base::tasks;
 use cellfs_base::text_file;
 use cellfs_control::failure::{CommandError, CommandResult};
 use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 
 use super::self_signed;
@@ -37,6 +38,7 @@ pub fn load(cert: &Path, key: &Path) -> CommandResult<Arc<ServerConfig>> {
         cert,
         key,
         is_self_signed: false,
+        public_host: None,
     };
     PortCertificate::load(files)?.server_config()
 }
@@ -127,7 +129,23 @@ fn is_current(cert: &Path) -> bool {
 
 fn has_current_pair(files: &TlsFiles) -> bool {
     let chain = read_pem(&files.cert, "certificate", parse_chain);
-    is_current(&files.cert) && chain.is_ok_and(|chain| pair_with_key(chain, &files.key).is_ok())
+    let is_usable = |chain: Vec<_>| {
+        files
+            .public_host
+            .iter()
+            .all(|host| !lacks_name(&chain, host))
+            && pair_with_key(chain, &files.key).is_ok()
+    };
+    is_current(&files.cert) && chain.is_ok_and(is_usable)
+}
+
+/// Returns whether a client would refuse a certificate for a host. No certificate can help with an invalid name.
+fn lacks_name(chain: &[CertificateDer<'_>], host: &str) -> bool {
+    let certificate = chain
+        .first()
+        .and_then(|der| ParsedCertificate::try_from(der).ok());
+    let pair = certificate.zip(ServerName::try_from(host).ok());
+    pair.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_err())
 }
 
 fn pair_with_key(
