@@ -320,3 +320,37 @@ fn a_restart_is_refused_for_settings_that_it_cannot_apply() {
     node.cli(&["restart"]);
     assert!(node.cli(&["tags"]).contains("pinned"));
 }
+
+#[needs::fuse]
+#[needs::linux(6, 9)]
+#[test]
+fn a_restart_applies_stored_settings_in_place_of_the_flags_that_they_replace() {
+    let lab = TestCluster::new();
+    let node = lab
+        .node("old")
+        .args(["--keep", "all", "--zone=attic", "--weight", "1G"])
+        .start();
+    let stored = node.try_cli(&["config", "set", "name=new", "keep=pinned"]);
+    assert!(
+        !String::from_utf8_lossy(&stored.stderr).contains("Warning"),
+        "{stored:?}"
+    );
+    node.cli(&["config", "unset", "zone"]);
+    for _ in 0..2 {
+        node.cli(&["node", "restart"]);
+        assert_eq!(node.status().name, "new");
+        let config = crate::conflicts::json(&node, &["config"]);
+        let describe = |key: &str| {
+            let mut settings = config["settings"].as_array().expect("a list").iter();
+            let setting = settings
+                .find(|setting| setting["key"] == key)
+                .expect("a setting");
+            assert!(setting["running"].is_null(), "{setting}");
+            setting["origin"].clone()
+        };
+        assert_eq!(
+            ["keep", "zone", "weight"].map(describe),
+            ["stored", "default", "flag"]
+        );
+    }
+}

@@ -79,6 +79,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use cells::choice::ParsedCommand;
 use cells::{LocalCell, hints};
+pub(crate) use config::replaced_flags::repeat_start;
 use output::Tone;
 use start::{CommandCaller, ProcessContext};
 pub use start::{NodeRunner, RespawnFn};

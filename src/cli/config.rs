@@ -3,11 +3,13 @@
 pub(super) mod exposure;
 pub(super) mod keys;
 pub(super) mod last_start;
+pub(super) mod replaced_flags;
 pub(super) mod stored;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use cellfs_base::kernel::RestartMethod;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::lock::StateLock;
 use clap::{Args, Subcommand};
@@ -103,8 +105,18 @@ fn parse_assignments(words: &[String]) -> CommandResult<BTreeMap<&'static str, V
 fn change(state: &Path, changes: &BTreeMap<&str, Vec<String>>) -> CommandResult<()> {
     StoredSettings::of(state).change(changes)?;
 
-    let last = LastStart::read(state);
     let is_running = StateLock::is_held(state);
+    let is_for_folders = changes.keys().any(|key| keys::FOLDER_KEYS.contains(key));
+    let method = (is_running && !is_for_folders).then(|| restart::choose_method(state));
+    // A new start takes the flags that a person types then.
+    if method == Some(RestartMethod::InPlace)
+        && let Some(mut last) = LastStart::read_if_running(state)
+    {
+        changes.keys().for_each(|key| last.replace(key));
+        last.write(state)?;
+    }
+
+    let last = LastStart::read(state);
     let sources = SettingSources::read(state, last.as_ref().filter(|_| is_running))?;
     for key in changes.keys() {
         let origin = sources.find(key).map(|setting| setting.origin);
@@ -116,14 +128,15 @@ fn change(state: &Path, changes: &BTreeMap<&str, Vec<String>>) -> CommandResult<
         }
     }
 
-    let is_for_folders = changes.keys().any(|key| keys::FOLDER_KEYS.contains(key));
-    if !is_running {
-        print_note("Stored. The change applies from the next start on.");
-    } else if is_for_folders {
+    if let Some(method) = method {
+        print_note(format!(
+            "Stored. To apply the change now: {}",
+            method.steps()
+        ));
+    } else if is_running {
         print_note("Stored. To apply the change now, run `cellfs node stop` and mount again.");
     } else {
-        let steps = restart::choose_method(state).steps();
-        print_note(format!("Stored. To apply the change now: {steps}"));
+        print_note("Stored. The change applies from the next start on.");
     }
     Ok(())
 }

@@ -237,6 +237,7 @@ fn make_plan(
         state: status.state.clone(),
         config: start.file.clone(),
         content_dir: status.content_disk.as_ref().map(|disk| disk.dir.clone()),
+        named_paths: start.list_named_paths(),
         folders,
     })
 }

@@ -9,6 +9,7 @@ use cellfs_base::readable::format_names;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_control::readiness::{StartupEvent, StartupListener};
+use cellfs_control::restart::takes_over;
 use cellfs_services::health::commands::StartSettingsCommand;
 use clap::ArgMatches;
 
@@ -55,7 +56,9 @@ impl RememberedFlags {
             .into_iter()
             .zip(list_remembered(file))
         {
-            if flag.is_some() || line.is_some() {
+            // A restart repeats flags that were stored already, and that `cellfs config` may have changed since.
+            let is_repeated = flag.is_some() && takes_over();
+            if !is_repeated && (flag.is_some() || line.is_some()) {
                 changes.insert(key, Vec::from_iter(flag));
             }
         }

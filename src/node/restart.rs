@@ -176,10 +176,8 @@ fn check_settings(program: &Path, options: &NodeOptions, has_mounts: bool) -> Co
         .into_iter()
         .flatten();
     let held = Vec::from_iter(held.map(|address| address.to_string()));
-    let output = Command::new(program)
-        .args(&options.started_with)
+    let output = crate::cli::repeat_start(program, options)
         .env(CHECKS_SETTINGS, held.join(" "))
-        .current_dir(&options.started_in)
         .output()?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr);
@@ -448,10 +446,8 @@ pub(super) fn exec_successor(next: &PendingRestart, options: &NodeOptions) -> Co
             tracing::warn!(error = %e, "cannot hand over a descriptor");
         }
     }
-    let error = Command::new(&next.program)
-        .args(&options.started_with)
+    let error = crate::cli::repeat_start(&next.program, options)
         .env(TAKES_OVER, std::process::id().to_string())
-        .current_dir(&options.started_in)
         .exec();
     CommandError::failed(format!("{}: {error}", next.program.display()))
 }

@@ -57,7 +57,6 @@ impl SettingKey {
         })
     }
 
-    /// See [`is_secret`].
     /// Returns whether a command line or its environment has the flag.
     pub(in crate::cli) fn is_given(&self, matches: &clap::ArgMatches) -> bool {
         matches!(
@@ -66,6 +65,7 @@ impl SettingKey {
         )
     }
 
+    /// See [`is_secret`].
     pub(in crate::cli) fn is_secret(&self) -> bool {
         is_secret(self.name)
     }
@@ -74,10 +74,14 @@ impl SettingKey {
         self.flag.get_value_parser().type_id() == TypeId::of::<T>()
     }
 
+    pub(super) fn takes_path(&self) -> bool {
+        let names = self.flag.get_value_names().unwrap_or_default();
+        names.iter().any(|name| name == "FILE" || name == "DIR")
+    }
+
     /// Makes a path absolute, because a later start has another working directory. Returns other values as they are.
     pub(super) fn resolve(&self, value: &str) -> String {
-        let names = self.flag.get_value_names().unwrap_or_default();
-        if !names.iter().any(|name| name == "FILE" || name == "DIR") {
+        if !self.takes_path() {
             return value.to_owned();
         }
         let path = expand_home(PathBuf::from(value))

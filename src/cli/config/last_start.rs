@@ -15,7 +15,7 @@ use clap::{ArgMatches, Args};
 use serde::{Deserialize, Serialize};
 
 use super::exposure::NodeExposure;
-use super::keys::SettingKey;
+use super::keys::{FOLDER_KEYS, SettingKey};
 use super::stored::{StoredSettings, read_table};
 use crate::cli::configuration::NodeArgs;
 
@@ -187,6 +187,29 @@ impl LastStart {
         })
     }
 
+    /// Returns whether the record describes the calling node.
+    pub(super) fn is_of_this_process(&self) -> bool {
+        self.pid == std::process::id()
+    }
+
+    /// Marks a flag or a variable as replaced by `cellfs config`. The values stay, because the node still runs with them.
+    pub(super) fn replace(&mut self, key: &str) {
+        let is_repeated = !FOLDER_KEYS.contains(&key) && !JOINING_KEYS.contains(&key);
+        if let Some(setting) = self.settings.get_mut(key)
+            && is_repeated
+            && setting.origin < SettingOrigin::File
+        {
+            setting.origin = SettingOrigin::Default;
+        }
+    }
+
+    /// Returns whether [`Self::replace`] has marked a key. A start records no defaults, so that origin serves as the mark.
+    pub(super) fn is_replaced(&self, key: &str) -> bool {
+        self.settings
+            .get(key)
+            .is_some_and(|setting| setting.origin == SettingOrigin::Default)
+    }
+
     /// Lists the flags and variables that a later start needs to run in the same way.
     pub(in crate::cli) fn list_lasting_settings(
         &self,
@@ -198,6 +221,18 @@ impl LastStart {
         all.filter(|(name, setting)| {
             setting.origin < SettingOrigin::File && !JOINING_KEYS.contains(name)
         })
+    }
+
+    /// Lists the files and directories that the settings name.
+    pub(in crate::cli) fn list_named_paths(&self) -> Vec<PathBuf> {
+        let keys = SettingKey::list().filter(SettingKey::takes_path);
+        let values = keys
+            .filter_map(|key| self.settings.get(key.name))
+            .flat_map(|setting| &setting.values);
+        values
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+            .collect()
     }
 
     pub(in crate::cli) fn write(&self, state: &Path) -> io::Result<()> {

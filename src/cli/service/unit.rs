@@ -27,6 +27,8 @@ pub(super) struct ServicePlan {
     pub(super) state: PathBuf,
     pub(super) config: Option<PathBuf>,
     pub(super) content_dir: Option<PathBuf>,
+    /// The further files and directories that the settings name.
+    pub(super) named_paths: Vec<PathBuf>,
     pub(super) folders: Vec<ServiceFolder>,
 }
 
@@ -42,6 +44,19 @@ fn quote(word: impl AsRef<OsStr>) -> String {
         }
     }
     text + "\""
+}
+
+/// Quotes a path for `RequiresMountsFor`, which takes no escapes of bytes. For a name that is no text, its directory has to do.
+fn quote_path(path: &Path) -> String {
+    let mut texts = path.ancestors().filter_map(Path::to_str);
+    let text = texts
+        .find(|text| !text.contains(char::is_control))
+        .unwrap_or("/");
+    let escaped = text
+        .replace('\\', r"\\")
+        .replace('"', "\\\"")
+        .replace('%', "%%");
+    format!("\"{escaped}\"")
 }
 
 /// Like [`quote`], for the argument of a command, in which systemd also replaces variables.
@@ -71,7 +86,7 @@ impl ServicePlan {
         let mut lines = vec![GENERATED_MARK.to_owned(), "[Unit]".to_owned()];
         lines.extend(
             self.list_needed_paths()
-                .map(|path| format!("RequiresMountsFor={}", quote(path))),
+                .map(|path| format!("RequiresMountsFor={}", quote_path(path))),
         );
         lines.extend(
             [
@@ -124,7 +139,8 @@ impl ServicePlan {
     fn list_needed_paths(&self) -> impl Iterator<Item = &Path> {
         // A folder itself would name the mount that this service makes.
         let parents = self.folders.iter().filter_map(|folder| folder.dir.parent());
-        let parents = parents.filter(|parent| {
+        let named = self.named_paths.iter().map(PathBuf::as_path);
+        let parents = parents.chain(named).filter(|parent| {
             !self
                 .folders
                 .iter()
@@ -143,6 +159,15 @@ impl ServicePlan {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_needed_path_keeps_its_letters() {
+        assert_eq!(
+            quote_path(Path::new("/Bücher/a \"b\\ %h")),
+            r#""/Bücher/a \"b\\ %%h""#
+        );
+        assert_eq!(quote_path(Path::new("/disk/a\nb/c")), r#""/disk""#);
+    }
 
     #[test]
     fn a_name_stays_one_word_without_specifiers_or_variables() {
