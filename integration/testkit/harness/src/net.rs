@@ -104,6 +104,13 @@ impl TestNetwork {
 
     /// Drops packets from `other` to `me` unless `hears(me, other)`.
     pub fn allow_only(&self, hears: impl Fn(usize, usize) -> bool) {
+        // All new cuts come first. Otherwise news could cross a healed link, and then one that is about to be cut.
+        self.drop_packets(&hears, "");
+        self.drop_packets(&hears, "flush table inet cut;");
+    }
+
+    /// Adds the rules of [`Self::allow_only`] in each namespace, after the commands `first`.
+    fn drop_packets(&self, hears: &impl Fn(usize, usize) -> bool, first: &str) {
         for i in 1..=self.count {
             let ns = self.name(i);
             let dropped: Vec<String> = (1..=self.count)
@@ -111,7 +118,7 @@ impl TestNetwork {
                 .map(|o| self.ip(o))
                 .collect();
             let mut script = format!(
-                "ip netns exec {ns} nft 'add table inet cut; flush table inet cut; \
+                "ip netns exec {ns} nft 'add table inet cut; {first} \
                  add chain inet cut in {{ type filter hook input priority 0; }}"
             );
             if !dropped.is_empty() {
