@@ -46,6 +46,12 @@ pub(super) fn choose_method(state: &Path) -> RestartMethod {
     })
 }
 
+/// Returns whether the node that runs on `state` has the version of this program.
+pub(super) fn is_node_of_this_release(state: &Path) -> bool {
+    let status = ControlClient::connect(state).and_then(|mut client| client.call(&StatusCommand));
+    status.is_ok_and(|status| status.version == env!("CARGO_PKG_VERSION"))
+}
+
 /// Replaces the node of `state`, to which `client` is connected, and returns the status of its successor.
 pub(super) fn replace_node(mut client: ControlClient, state: &Path) -> CommandResult<NodeStatus> {
     let program = std::env::current_exe()?;
