@@ -39,6 +39,7 @@ mod handover;
 mod held_open;
 mod history;
 mod holes;
+mod joining;
 mod keep;
 mod kernel;
 mod large;

@@ -3,6 +3,7 @@
 mod combined;
 mod forced;
 mod git;
+mod joining;
 mod levels;
 mod limits;
 mod sftp;

@@ -62,7 +62,7 @@ impl NodeInner {
         if self.cell.members.is_leaving() {
             return Err(CommandError::failed("this node is leaving the cell"));
         }
-        let open = || self.cell.volumes.open(volume);
+        let open = || self.cell.volumes.open_or_create(volume);
         self.folders
             .mount(dir, options, self.cell.options.read_only, open)?;
         self.remember_folder(dir, volume, options);

@@ -7,6 +7,7 @@ mod faults;
 mod folder;
 mod http;
 mod isolation;
+mod joining;
 mod lab;
 mod ordered;
 mod path_locks;
@@ -18,7 +19,7 @@ use harness::whole_cell::generate::{assert_seeds_cover, generate};
 use harness::whole_cell::sequence::{
     RunReport, SeedRange, read_seconds, report_sequence, run_seed_range,
 };
-use harness::whole_cell::steps::Parameter::{Member, Running, Word};
+use harness::whole_cell::steps::Parameter::{Machine, Member, Running, Word};
 use harness::whole_cell::steps::{FILE, SIZE, Step, StepKind, kind};
 use testkit::{read_seed, sized};
 
@@ -42,6 +43,7 @@ const OWN_STEP_KINDS: &[StepKind] = &[
     kind("timing", "read-absent", &[Running], timing::read_absent),
     kind("timing", "leave-in-outage", &[Running], timing::leave_in_outage),
     kind("timing", "relink-and-crash", &[Running], timing::relink_and_crash),
+    kind("timing", "join-and-read", &[Machine, Word(&["share", "none", "all"]), Word(&["plain", "outage"])], joining::join_and_read),
     kind("caches", "read", &[Running, FILE], caches::read),
     kind("caches", "empty-cache", &[Running], caches::empty),
     kind("caches", "forget-and-crash", &[Running, Member, Running], caches::forget_and_crash),
@@ -83,6 +85,8 @@ const OWN_MOTIFS: &[&str] = &[
     // A cached copy becomes the last one.
     "keep B none; keep C none; write A F large; settle; read B F; | drain C B; link slow;
      forget-and-crash C A B; settle; empty-cache B",
+    // A client reads from a node that is still joining.
+    "write A F ?; write B E ?; | link slow | link lossy; | stop A; join-and-read N ? ?; kill N; start N",
     // An answer depends on the moment of the question.
     "replicas A 1 | replicas A 2; write-and-ask A F locate; write-and-ask B E get; relink-and-crash C; leave-in-outage A",
     "keep B none; keep C none; write A F large; settle; stop A | run-only B; read-absent B; relink-and-crash B",

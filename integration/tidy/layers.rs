@@ -99,6 +99,7 @@ const ORDERS: &[ModuleOrder] = &[
             "ordering",
             "levels",
             "leaders",
+            "receipt",
             "files",
             "uploads",
             "mirrors",

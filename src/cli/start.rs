@@ -29,7 +29,7 @@ use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::lifecycle::AttachCommand;
 use cellfs_services::members::commands::{MemberRole, MountTicketCommand, ReconnectCommand};
 use cellfs_services::members::identity_mark;
-use cellfs_services::volumes::commands::ListVolumesCommand;
+use cellfs_services::volumes::commands::{DefaultBranchCommand, ListVolumesCommand};
 use cellfs_services::volumes::reports::VolumeSummary;
 use clap::Args;
 
@@ -425,6 +425,15 @@ fn attach_to_running(
         level: options.mount.level,
     })?;
     mount_point::check_safeguards(&dir, options.mount)?;
+    let mounted = client.call(&DefaultBranchCommand {
+        volume: names_volume.then(|| options.volume.clone()),
+        branch: None,
+    });
+    if mounted.is_ok_and(|volume| volume.incomplete) {
+        print_note(
+            "the folder is incomplete, because this node has not received its volume yet; see: cellfs status",
+        );
+    }
     report_ready(ready, &options.state, process.caller)
 }
 

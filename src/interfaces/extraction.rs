@@ -24,6 +24,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::{HistoryTip, VolumeHistory};
 use cellfs_services::backups::list_renamed_volumes;
+use cellfs_services::volumes::awaited::{AwaitedMarks, NotReceived};
 use cellfs_services::volumes::content_disk::ContentDisk;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::large::content_dir;
@@ -133,7 +134,12 @@ pub fn extract(
         .iter()
         .find(|(_, later)| Some(later) == name)
         .map(|(id, _)| id);
-    let name = choose_volume(id.or(name), &volumes)?;
+    let chosen = choose_volume(id.or(name), &volumes);
+    let wanted = chosen.as_ref().ok().or(name);
+    if let Some(wanted) = wanted {
+        require_receipt(options.state, wanted, node.as_ref())?;
+    }
+    let name = chosen?;
     if named.is_none() && volumes.len() > 1 {
         let others = volumes.iter().filter(|volume| **volume != name);
         let note = format!("other volumes need their own export: {}", join(others));
@@ -183,6 +189,26 @@ pub fn extract(
         show,
     };
     run.write_all(&items).map_err(cannot_write)
+}
+
+/// Fails if the node has yet to receive the volume, because the export would look whole.
+fn require_receipt(
+    state: &Path,
+    volume: &VolumeName,
+    node: Option<&RunningNodeLink>,
+) -> CommandResult<()> {
+    let Some(node) = node else {
+        if AwaitedMarks(state).includes(volume)? {
+            let hint = "start the node, and wait until `cellfs status` no longer calls the volume incomplete";
+            return Err(CommandError::from(NotReceived(volume.clone())).hint(hint));
+        }
+        return Ok(());
+    };
+    if node.await_receipt()? {
+        Ok(())
+    } else {
+        Err(NotReceived(volume.clone()).into())
+    }
 }
 
 /// Notes the stores that the extraction has as a mixture, with the revisions that have them whole.

@@ -106,6 +106,9 @@ impl NodeInner {
         options.level = command.level;
         self.blocking(move |n| n.mount(&dir, &name, options))
             .await?;
+        if self.cell.members.has_connected_peers() {
+            let _the_command_warns = self.cell.volumes.await_receipt(&volume).await;
+        }
         Ok(self.ready_info(Some(command.dir), &volume))
     }
 }

@@ -16,6 +16,7 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::ReadinessReporter;
 use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig, PeerRefusal, PeersError};
 use cellfs_services::members::join_target::JoinTarget;
+use cellfs_services::volumes::awaited::AwaitedMarks;
 
 use super::lone_join;
 
@@ -72,6 +73,7 @@ pub(super) async fn load_or_join_cell(
         lone_join::drop_unused_cell(secret.cell, config)?;
     }
     let loaded = CellMembership::load(&config.key, &config.state_dir);
+    let marks = AwaitedMarks(&config.state_dir);
     // After `cellfs node restart` programs are waiting for the folders, and a join can take minutes.
     if let Ok(cell) = &loaded
         && cell.is_alone()
@@ -98,6 +100,7 @@ pub(super) async fn load_or_join_cell(
             secret = None;
         }
         (Some(secret), Err(PeersError::NoCell)) if secret.is_chosen() => {
+            marks.begin_join()?;
             let cell = CellMembership::admit_self(config, &secret.key)?;
             return Ok((cell, MembershipOrigin::SelfAdmitted));
         }
@@ -109,6 +112,7 @@ pub(super) async fn load_or_join_cell(
             PeersError::NoCell | PeersError::CellEnded(_) | PeersError::Refused(PeerRefusal::Left),
         ) if options.reach.discovers => {
             let targets = super::discovery::find_targets(options, readiness).await?;
+            marks.begin_join()?;
             let cell = join_with_retries(&targets, None, options, config, readiness).await?;
             return Ok((cell, MembershipOrigin::Joined));
         }
@@ -117,6 +121,8 @@ pub(super) async fn load_or_join_cell(
             return Err(CommandError::usage(what).hint("name one with --join HOST"));
         }
         Err(PeersError::NoCell) if options.join.is_empty() => {
+            // An earlier join has failed.
+            marks.clear()?;
             return Ok((
                 CellMembership::found(&config.key, &config.state_dir, &config.name)?,
                 MembershipOrigin::Founded,
@@ -134,6 +140,7 @@ pub(super) async fn load_or_join_cell(
         }
         readiness.note(failure.what);
     }
+    marks.begin_join()?;
     Ok((
         join_with_retries(&targets, secret.as_ref(), options, config, readiness).await?,
         MembershipOrigin::Joined,

@@ -21,6 +21,7 @@ use cellfs_network::peers::{CellMembership, PeerConfig, fetch_node_info};
 use cellfs_services::lifecycle::{ChangeCellCommand, ChangeCellOutcome, FORMER_CELL_NOTE};
 use cellfs_services::members::join_target::JoinTarget;
 use cellfs_services::members::standing::list_used_volumes;
+use cellfs_services::volumes::awaited::AwaitedMarks;
 
 use super::NodeInner;
 use super::join::join_with_retries;
@@ -125,6 +126,7 @@ pub(super) fn switch_to_staged(
         return Ok(None);
     }
 
+    AwaitedMarks(state).begin_join()?;
     exchange_membership(config)?;
     readiness.note(FORMER_CELL_NOTE);
     Ok(Some(CellMembership::load(&config.key, state)?))

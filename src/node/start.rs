@@ -27,6 +27,7 @@ use cellfs_services::blocking::Blocking;
 use cellfs_services::ordering::IdleLeases;
 use cellfs_services::retention::clocks::SaveOccasion;
 use cellfs_services::volumes::MountedFolders as _;
+use cellfs_services::volumes::awaited::AwaitedMarks;
 use cellfs_services::volumes::content_disk::ContentDisk;
 use cellfs_services::wiring::{ServiceInputs, Services};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -40,8 +41,8 @@ use super::{NodeInner, VolumeName, restart, state_check};
 
 /// How long a newly joined node waits for the initial sync before reporting readiness.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
-/// If no head is announced within this time, the volume is taken for empty although no member has said so.
-const FIRST_HEAD_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the start waits for the other volumes to be opened.
+const OTHER_VOLUMES_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for notifying peers of a restart.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the process waits for the client of `node restart`, `node stop` or `node leave`.
@@ -136,6 +137,7 @@ async fn serve(
     if claim_restored_copy(&options.state)? && origin != MembershipOrigin::Joined {
         // The policy of a new cell would begin to delete the history that was just brought back.
         origin = MembershipOrigin::Loaded;
+        AwaitedMarks(&options.state).clear()?;
         readiness.note("this node has the volumes of a backup, and keeps all their old versions");
     }
     let is_read_only_member = cell.role() == MemberRole::Reader;
@@ -381,12 +383,14 @@ async fn start_services(
     });
     if origin == MembershipOrigin::Joined {
         node.cell.members.follow_join_targets()?;
+        node.replicas.receipt.start(&node.cell.jobs).await;
         first_sync(node, &volume, readiness).await;
         if let Err(failure) = node.replicas.placement.end_former_drain().await {
             readiness.note(format!("this node still drains: {}", failure.what));
         }
     } else {
         reconnect_at_start(node, readiness).await?;
+        node.replicas.receipt.start(&node.cell.jobs).await;
         if was_off && !node.cell.options.join.is_empty() {
             node.retention.tracker.catch_up_on_purges(readiness).await;
         }
@@ -402,6 +406,10 @@ async fn start_services(
         let v = volume.clone();
         node.blocking(move |n| n.mount(&dir, &v, n.cell.options.mount))
             .await?;
+    }
+
+    if let Some(warning) = node.cell.volumes.describe_awaited(&volume) {
+        readiness.note(warning);
     }
 
     let name = &node.cell.options.name;
@@ -475,7 +483,10 @@ async fn open_all(node: &Arc<NodeInner>) -> CommandResult<VolumeName> {
     }
     for name in names {
         // `cellfs status` reports a volume that does not open. Only mounting that volume fails.
-        if let Err(failure) = node.blocking(move |n| n.cell.volumes.open(&name)).await {
+        if let Err(failure) = node
+            .blocking(move |n| n.cell.volumes.open_or_create(&name))
+            .await
+        {
             tracing::error!("{}", failure.what);
         }
     }
@@ -485,30 +496,21 @@ async fn open_all(node: &Arc<NodeInner>) -> CommandResult<VolumeName> {
 /// Waits for the initial sync, so the folder is not empty when mounted.
 async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &ReadinessReporter) {
     let began = Instant::now();
-    let mut has_asked = false;
+    let is_awaited = || node.cell.volumes.is_awaited(volume);
     while began.elapsed() < FIRST_SYNC_TIMEOUT && !node.cell.stop.is_cancelled() {
-        let shown = node
-            .cell
-            .volumes
-            .get(volume)
-            .is_some_and(|v| !v.view().heads.is_empty());
-        let behind = node.replicas.replication.behind(volume);
+        let replication = &node.replicas.replication;
         // The next command may list the volumes, to choose among them.
-        let knows_volumes = !node.replicas.replication.lacks_gossiped_volume();
-        if behind == 0 && (shown && knows_volumes || began.elapsed() > FIRST_HEAD_TIMEOUT) {
+        let knows_volumes =
+            !replication.lacks_gossiped_volume() || began.elapsed() > OTHER_VOLUMES_TIMEOUT;
+        if !is_awaited() && replication.behind(volume) == 0 && knows_volumes {
             return;
-        }
-        if behind == 0 && knows_volumes && !has_asked && node.cell.members.has_connected_peers() {
-            has_asked = true;
-            if node.replicas.levels.is_empty_everywhere(volume).await {
-                return;
-            }
         }
         let fetch = node.replicas.replication.fetches().get(volume).cloned();
         readiness.sync(fetch.map(|f| f.progress()).unwrap_or_default());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    if !node.cell.stop.is_cancelled() {
+    // A volume that has not arrived at all gets a warning of its own.
+    if !node.cell.stop.is_cancelled() && !is_awaited() {
         readiness.note(format!(
             "the initial sync is incomplete after {} s and continues in the background: cellfs \
              status",

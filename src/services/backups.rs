@@ -170,7 +170,8 @@ impl BackupService {
                 .volumes
                 .all()
                 .iter()
-                .any(|volume| self.replication.behind(volume.name()) > 0)
+                .map(|volume| volume.name())
+                .any(|id| self.replication.behind(id) > 0 || self.volumes.is_awaited(id))
     }
 
     /// Describes a volume as a backup would have it now. Blocking.

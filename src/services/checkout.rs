@@ -190,6 +190,11 @@ impl CheckoutService {
         state.volumes.retain(|_, tree| is_open(tree));
         for volume in open {
             let name = volume.name().clone();
+            // A node that has lost its state must not replace the files with the few that it has.
+            if self.volumes.is_awaited(&name) {
+                state.volumes.remove(&name);
+                continue;
+            }
             let create = || VolumeCheckout::new(volume.clone(), self.volumes.history(&volume));
             let checkout = state.volumes.entry(name.clone()).or_insert_with(create);
             if let Some((copy, result)) = finished.take_if(|(copy, _)| *copy.volume() == name) {

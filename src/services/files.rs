@@ -4,7 +4,7 @@
 //!
 //! | Step | What happens | Reads too |
 //! |---|---|---|
-//! | 1. Scope | The token is valid, has the rights, and covers every path. | yes |
+//! | 1. Scope | The token is valid, has the rights, and covers every path. A joining node then waits for the volume. | yes |
 //! | 2. Write check | The node takes writes, the cell can reach the level, and no new path is too long. | |
 //! | 3. Catch-up | The versions of as many members as the level names come here. | yes |
 //! | 4. Conditions | They are judged before a long upload, and for good in the commit. | |
@@ -171,6 +171,12 @@ impl Files {
         Ok(names)
     }
 
+    /// Waits briefly until the node has received a volume, or with `None` the list of volumes. The operations do that
+    /// themselves, so only a gateway that shows more needs to.
+    pub async fn await_receipt(&self, volume: Option<&VolumeName>) -> FilesResult<()> {
+        self.backend.await_receipt(volume).await
+    }
+
     /// Steps 1 and 2 of a write whose content a draft collects. [`Self::write`] repeats them.
     pub fn check_draft(&self, call: &FilesCall, path: &VolumePath) -> FilesResult<()> {
         self.check_scope(&call.credentials, AccessRights::Write, &call.volume, [path])?;
@@ -282,6 +288,7 @@ impl Files {
         let grant =
             self.check_scope(&call.credentials, AccessRights::Read, &call.volume, [&path])?;
         self.check_history(&call.credentials)?;
+        self.await_receipt(Some(&call.volume)).await?;
         self.backend.locate(&grant, &call.volume, path).await
     }
 
@@ -295,6 +302,7 @@ impl Files {
     ) -> FilesResult<WriteReceipt> {
         let parts = operation.parts()?;
         let grant = self.check_write_scope(call, &parts)?;
+        self.await_receipt(Some(&call.volume)).await?;
         self.backend.check_write(call.demand.level)?;
         if let WriteOperation::Paths(changes) = &operation {
             changes.iter().try_for_each(path_length::check_new_path)?;
@@ -468,6 +476,7 @@ impl Files {
             let refusal = CommandError::refused("this link takes uploads, and shows nothing");
             return Err(refusal.hint("`curl -T FILE LINK` adds a file").into());
         }
+        self.await_receipt(Some(&call.volume)).await?;
         if let FilesSubject::Path(path) = subject
             && let Some(lease) = self
                 .backend

@@ -226,6 +226,10 @@ impl HealthService {
             LimitsStatus::of(volume)?.describe_excess(&self.volumes.name_of(volume.name()))
         });
         reasons.extend(full.map(|why| reason(Yellow, "quota-full", why)));
+        let awaited = volumes
+            .iter()
+            .filter_map(|volume| self.volumes.describe_awaited(volume.name()));
+        reasons.extend(awaited.map(|why| reason(Yellow, "volume-incomplete", why)));
         let stranded = describe_stranded_changes(&self.volumes).into_iter();
         reasons.extend(stranded.map(|why| reason(Yellow, "volume-removed", why)));
         let stuck = volumes

@@ -160,6 +160,7 @@ impl Services {
                 ordering,
                 levels,
                 leaders,
+                ..
             } = &replicas;
 
             let store = service!(FilesStore [

@@ -9,6 +9,7 @@ use harness::whole_cell::ledger::{Duty, Node};
 use harness::whole_cell::steps::{StepResult, violate};
 use serde_json::Value;
 
+use super::joining::check_receipt;
 use super::ordered::check_locks;
 
 /// Longer than every pause between two attempts.
@@ -82,6 +83,9 @@ fn list_possibly_revived(cell: &Cell, node: Node) -> BTreeSet<ContentId> {
 pub(super) fn check_own_work(cell: &mut Cell) -> StepResult {
     check_locks(cell)?;
     let members = cell.members();
+    for node in &members {
+        check_receipt(cell, *node)?;
+    }
     if !cell.ledger.purges.is_empty() {
         check_purges_end(cell, members[0])?;
     }

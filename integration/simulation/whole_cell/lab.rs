@@ -66,7 +66,7 @@ pub(super) struct SimulatedLab {
     flags: Vec<&'static str>,
 }
 
-fn address_of(node: Node) -> Ipv4Addr {
+pub(super) fn address_of(node: Node) -> Ipv4Addr {
     Ipv4Addr::new(127, 0, 1, node.try_into().expect("a small number"))
 }
 

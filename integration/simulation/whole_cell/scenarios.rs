@@ -5,6 +5,7 @@ mod conversions;
 mod departures;
 mod downloads;
 mod in_place;
+mod joining;
 mod placement;
 mod recovery;
 mod removed_volumes;

@@ -59,7 +59,9 @@ impl AwaitedMembers {
             }
         }
         self.0.retain(|_, polls| *polls < IDLE_POLLS);
-        if report.receiving.is_none() && status.volumes.iter().any(|volume| volume.behind > 0) {
+        let mut volumes = status.volumes.iter();
+        let lacks_changes = volumes.any(|volume| volume.behind > 0 || volume.incomplete);
+        if report.receiving.is_none() && lacks_changes {
             parts.push("this node lacks changes, and waits for a node that has them".to_owned());
         }
         parts

@@ -178,7 +178,7 @@ pub(crate) fn status_of(error: &FilesError) -> StatusCode {
         E::Lease(_) => StatusCode::SERVICE_UNAVAILABLE,
         E::TooManyUploads => StatusCode::TOO_MANY_REQUESTS,
         E::LeaderLost(_) | E::LeaderTooOld => StatusCode::BAD_GATEWAY,
-        E::NodeGoing(_) | E::Purging(_) | E::ObjectUnavailable(_) => {
+        E::NodeGoing(_) | E::Purging(_) | E::NotReceived(_) | E::ObjectUnavailable(_) => {
             StatusCode::SERVICE_UNAVAILABLE
         }
         E::TooFewAnswers(_) | E::LeaderSilent | E::LeaderBehind => StatusCode::GATEWAY_TIMEOUT,
@@ -237,6 +237,7 @@ fn hint_for(error: &FilesError) -> String {
             &format!("choose its nodes: cellfs volume create {name} --nodes LIST")
         }
         E::VolumeUnreachable(_, hosts) => &format!("start one of: {}", hosts.join(", ")),
+        E::NotReceived(_) => "nothing was changed; /v1/status shows the progress",
         E::Purging(_) => {
             "try again, or ask another node; if this lasts, /v1/health names the cause"
         }

@@ -76,9 +76,15 @@ async fn next_page(
     if let Some(name) = query.volume.as_ref().filter(|_| query.since.is_none())
         && events.volumes.get(name).is_none()
     {
-        let error = format!("there is no volume {name}");
-        let hint = "`cellfs volume list` lists the volumes";
-        return Err(ApiError::not_found(error, hint));
+        let receipt = events.volumes.await_receipt(name).await;
+        receipt.map_err(|error| {
+            ApiError::unavailable(error.to_string(), "/v1/status shows the progress")
+        })?;
+        if events.volumes.get(name).is_none() {
+            let error = format!("there is no volume {name}");
+            let hint = "`cellfs volume list` lists the volumes";
+            return Err(ApiError::not_found(error, hint));
+        }
     }
     Ok(events
         .next_events(query.clone(), Some(grant.clone()))

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cellfs_base::cid::Cid;
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
@@ -17,6 +17,7 @@ use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_services::levels::commands::SyncCommand;
 use cellfs_services::objects::commands::{ChunkReadCommand, GetCommand, ObjectQuery};
+use cellfs_services::volumes::awaited::RECEIPT_WAIT;
 use cellfs_services::volumes::commands::{DefaultBranchCommand, PathRequest};
 use cellfs_storage::chunk::ChunkId;
 use cellfs_storage::chunk::manifest::PositionedChunk;
@@ -25,12 +26,14 @@ use data_encoding::BASE64;
 /// A node that is silent for this long counts as hung, and the extraction goes on without it.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(600);
+const RECEIPT_POLL: Duration = Duration::from_millis(100);
 
 /// A node that has answered, and the volume to extract.
 #[derive(Debug)]
 pub(super) struct RunningNodeLink {
     state: PathBuf,
     pub(super) volume: VolumeName,
+    was_incomplete: bool,
     has_failed_to_fetch: Cell<bool>,
     has_gone_silent: Cell<bool>,
 }
@@ -54,6 +57,7 @@ impl RunningNodeLink {
         Ok(Some(Self {
             state: state.to_owned(),
             volume: summary.name.parse().map_err(CommandError::failed)?,
+            was_incomplete: summary.incomplete,
             has_failed_to_fetch: Cell::new(false),
             has_gone_silent: Cell::new(false),
         }))
@@ -68,6 +72,21 @@ impl RunningNodeLink {
         self.has_gone_silent
             .set(answer.as_ref().is_err_and(is_silent));
         answer
+    }
+
+    /// Waits briefly until the node has received the volume, and returns whether it has.
+    pub(super) fn await_receipt(&self) -> CommandResult<bool> {
+        let request = DefaultBranchCommand {
+            volume: Some(self.volume.clone()),
+            branch: None,
+        };
+        let deadline = Instant::now() + RECEIPT_WAIT;
+        let mut is_incomplete = self.was_incomplete;
+        while is_incomplete && Instant::now() < deadline {
+            std::thread::sleep(RECEIPT_POLL);
+            is_incomplete = self.ask(|client| client.call(&request))?.incomplete;
+        }
+        Ok(!is_incomplete)
     }
 
     /// Returns whether the node has committed all writes so far.

@@ -146,6 +146,8 @@ impl GitHost for GitBackend {
     ) -> BoxFuture<'a, GitResult<PathBuf>> {
         Box::pin(async move {
             let create = missing == MissingVolume::Create;
+            let receipt = self.volumes.await_receipt(name).await;
+            receipt.map_err(|error| GitRefusal::Busy(error.to_string()))?;
             if let Some(volume) = self.volumes.get(name) {
                 let purged = wait_until_purged(&volume, PURGE_WAIT).await;
                 purged.map_err(GitRefusal::Busy)?;
@@ -175,9 +177,13 @@ impl GitHost for GitBackend {
             }
             let volume = self
                 .volumes
-                .blocking(move |volumes| volumes.open(&name))
-                .await;
-            Ok(volume.map_err(failed)?.repo().path().to_owned())
+                .blocking(move |volumes| volumes.open_or_create(&name))
+                .await
+                .map_err(failed)?;
+            // A push makes this node a guest of a volume that other nodes store.
+            let receipt = self.volumes.await_receipt(volume.name()).await;
+            receipt.map_err(|error| GitRefusal::Busy(error.to_string()))?;
+            Ok(volume.repo().path().to_owned())
         })
     }
 

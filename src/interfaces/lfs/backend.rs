@@ -137,10 +137,15 @@ impl LfsHost for LfsBackend {
                 let why = "this node is leaving the cell".to_owned();
                 return Err(LfsRefusal::Busy(why));
             }
+            let receipt = self.volumes.await_receipt(name).await;
+            receipt.map_err(|error| LfsRefusal::Busy(error.to_string()))?;
             let volume = match self.volume(name) {
                 Err(LfsRefusal::NotFound(_)) if create => {
                     let n = name.clone();
-                    let made = self.volumes.blocking(move |volumes| volumes.open(&n)).await;
+                    let made = self
+                        .volumes
+                        .blocking(move |volumes| volumes.open_or_create(&n))
+                        .await;
                     made.map_err(failed)?
                 }
                 found => found?,

@@ -133,7 +133,8 @@ impl LfsCall<'_> {
         {
             // git-lfs verifies locks before the first push, when the volume does not exist yet.
             Err(LfsRefusal::NotFound(_)) => LfsLockPage::default(),
-            _ => {
+            Err(refusal) => return Err(refusal.into()),
+            Ok(_) => {
                 self.list_page(self.ordered_locks(), from, limit, |_, _| true)
                     .await?
             }

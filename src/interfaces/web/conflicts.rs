@@ -81,6 +81,10 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
     let mut visible = 0;
     let end = skip + PAGE_CONFLICTS;
     for volume in volumes.iter().cloned() {
+        if let Some(warning) = request.gateway.events.volumes.describe_awaited(&volume) {
+            warnings.push(warning);
+            continue;
+        }
         let top = VolumePlace {
             request,
             volume,

@@ -113,6 +113,14 @@ fn no_such_page() -> PageError {
 
 async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
     require_history(request, page)?;
+    // These pages come from commands, which show whatever has arrived.
+    if matches!(
+        page,
+        "history" | "change" | "deleted" | "restore" | "conflicts"
+    ) {
+        let volume = request.volume()?;
+        request.gateway.files.await_receipt(Some(&volume)).await?;
+    }
     match page {
         "overview" if request.grant.is_unscoped() => return overview::show(request).await,
         "files" => return files::show(&request.place()?).await,

@@ -25,7 +25,6 @@ impl AdoptionService {
     pub(super) async fn catch_up(&self, folder: &Path) -> CommandResult<bool> {
         let volume = self.volume_of(folder)?;
         let name = volume.name();
-        let is_founder = self.members.require_peers()?.cell() == self.members.id();
         let mut last_progress = Instant::now();
         loop {
             let mut hosts = self.roles.hosts_of(name);
@@ -45,7 +44,9 @@ impl AdoptionService {
                     .catch_up(name, VolumePath::ROOT, level, deadline);
                 let report = asked.await?;
                 // A member that does not answer must not hold up a node that has all it has heard of.
-                if report.reached || report.durable > 1 && self.replication.behind(name) == 0 {
+                let has_caught_up =
+                    report.reached || report.durable > 1 && self.replication.behind(name) == 0;
+                if has_caught_up && !self.volumes.is_awaited(name) {
                     return Ok(true);
                 }
                 if self.replication.fetches().contains_key(name) {
@@ -54,8 +55,7 @@ impl AdoptionService {
                 }
             }
 
-            let lacks_files =
-                self.replication.behind(name) > 0 || !is_founder && volume.view().heads.is_empty();
+            let lacks_files = self.replication.behind(name) > 0 || self.volumes.is_awaited(name);
             let waited = last_progress.elapsed();
             if !lacks_files && waited > MEMBER_PATIENCE {
                 return Ok(false);

@@ -9,6 +9,7 @@
 pub mod map;
 mod rights;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -65,6 +66,8 @@ pub(crate) struct SettingsStore {
     current: watch::Sender<Arc<CellSettings>>,
     /// The digest of the file's content. Held while the settings are changed and saved.
     saved: Mutex<u128>,
+    /// The members whose offers this run has received.
+    senders: Mutex<BTreeSet<NodeId>>,
     changed: Notify,
     membership_changed: Notify,
 }
@@ -89,6 +92,7 @@ impl SettingsStore {
             current: watch::Sender::new(Arc::new(settings)),
             changed: Notify::new(),
             membership_changed: Notify::new(),
+            senders: Mutex::default(),
         })
     }
 
@@ -125,18 +129,21 @@ impl SettingsService {
         self.store.current.subscribe()
     }
 
-    /// Waits until this node has the same settings as a connected member, or learns that the member has none.
+    /// Returns whether this node has got the settings of a member in this run, or the member has none.
+    pub fn has_arrived_from(&self, member: NodeId) -> bool {
+        let peers = self.members.peers();
+        let theirs = peers.and_then(|peers| peers.state_value(member, SETTINGS_KEY));
+        let is_equal = theirs.map_or_else(
+            || self.members.predates_inventory(member),
+            |digest| digest == self.current().gossiped_digest(),
+        );
+        // The settings stay different if one of the two refuses an entry.
+        is_equal || lock(&self.store.senders).contains(&member)
+    }
+
+    /// Waits until this node has the settings of a connected member.
     pub async fn await_arrival(&self, limit: Duration) {
-        let has_arrived = |node| {
-            let theirs = self
-                .members
-                .peers()
-                .and_then(|peers| peers.state_value(node, SETTINGS_KEY));
-            theirs.map_or_else(
-                || self.members.predates_inventory(node),
-                |digest| digest == self.current().gossiped_digest(),
-            )
-        };
+        let has_arrived = |member| self.has_arrived_from(member);
         let is_in_step = || self.members.connected().into_iter().any(has_arrived);
         let mut own = self.watch();
         let arrival = async {
@@ -272,20 +279,25 @@ impl SettingsService {
             .try_lock()
             .is_ok_and(|saved| *saved == digest);
         let ids = (!is_saved || settings.digest() != digest).then(|| settings.ids());
+        let service = self.clone();
         let store = |entries| async move {
-            let merged = self.blocking(move |this| this.merge(entries, peer)).await;
+            let merged = service
+                .blocking(move |this| this.merge(entries, peer))
+                .await;
             let Ok(merged) = merged.inspect_err(|error| tracing::warn!("{error}")) else {
                 return false;
             };
             if !merged.void.is_empty() {
                 // The member may have passed over the earlier values before it heard of the revocation.
-                tasks::spawn(async move { self.send_to(peer).await });
+                tasks::spawn(async move { service.send_to(peer).await });
                 return false;
             }
             merged.refused == 0
         };
         let exchange = OFFER.receive(streams.to, streams.from, ids, store);
-        limit_silence(SettingsOffer::TIMEOUT, exchange).await?
+        limit_silence(SettingsOffer::TIMEOUT, exchange).await??;
+        lock(&self.store.senders).insert(peer);
+        Ok(())
     }
 
     /// Merges a member's entries. Blocking.

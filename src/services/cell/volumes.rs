@@ -5,6 +5,7 @@
 
 pub mod admission;
 mod attribute_warnings;
+pub mod awaited;
 pub mod commands;
 pub mod content_disk;
 mod created;
@@ -42,6 +43,7 @@ use tempfile::NamedTempFile;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use self::awaited::AwaitedVolumes;
 use self::large_file_index::{LargeFileIndex, LargeFileIndexError};
 use self::reports::MountStatus;
 use crate::blocking::Blocking;
@@ -64,13 +66,16 @@ const _: () = assert!(
 
 /// Opens the volumes of this node, and finds them by name.
 pub struct VolumeService {
-    pub(crate) options: Arc<NodeOptions>,
+    /// The settings with which the node was started.
+    pub options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
     /// The roles of the members, such as the hosts of each volume.
     pub roles: Arc<RoleService>,
     /// The room that the node holds back for a full disk.
     pub reserve: Arc<DiskReserve>,
+    /// What this node has yet to receive for the first time.
+    pub awaited: AwaitedVolumes,
     pub(crate) wiring: Weak<dyn VolumeWiring>,
     pub(crate) state: VolumeTable,
 }
@@ -97,6 +102,13 @@ pub(crate) struct VolumeTable {
     large_file_indexes: Mutex<BTreeMap<VolumeName, Arc<LargeFileIndex>>>,
     histories: Mutex<BTreeMap<VolumeName, VolumeHistory>>,
     attribute_scanners: Mutex<BTreeMap<VolumeName, AttributeScanner>>,
+}
+
+/// Where the first commits of a volume come from, if this node has no directory for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum VolumeOrigin {
+    ThisNode,
+    OtherMembers,
 }
 
 /// Connects a volume to the services above this one.
@@ -177,9 +189,28 @@ impl VolumeService {
         lock(&self.state.open_failures)
     }
 
-    /// Opens or creates a volume, and remembers a failure.
+    /// Opens a volume of the cell. If the volume is new on this node, clients wait until it has been received. Blocking.
     pub fn open(&self, name: &VolumeName) -> CommandResult<Arc<Volume>> {
-        let result = self.try_open(name);
+        self.open_from(name, VolumeOrigin::OtherMembers)
+    }
+
+    /// Opens the volume that a user has named, which is a new and empty one if nothing is known of it. Blocking.
+    pub fn open_or_create(&self, name: &VolumeName) -> CommandResult<Arc<Volume>> {
+        self.open_from(name, self.find_origin(name))
+    }
+
+    /// Blocking.
+    fn find_origin(&self, name: &VolumeName) -> VolumeOrigin {
+        if self.may_exist_elsewhere(name) {
+            VolumeOrigin::OtherMembers
+        } else {
+            VolumeOrigin::ThisNode
+        }
+    }
+
+    /// Opens or creates a volume, and remembers a failure. Blocking.
+    fn open_from(&self, name: &VolumeName, origin: VolumeOrigin) -> CommandResult<Arc<Volume>> {
+        let result = self.try_open(name, origin);
         let dir = self.dir().join(name.as_str());
         match result {
             Err(failure) if dir.exists() => {
@@ -222,7 +253,7 @@ impl VolumeService {
     }
 
     /// Opens a volume, creating the volume if necessary. Blocking.
-    fn try_open(&self, name: &VolumeName) -> CommandResult<Arc<Volume>> {
+    fn try_open(&self, name: &VolumeName, origin: VolumeOrigin) -> CommandResult<Arc<Volume>> {
         let _guard = lock(&self.state.opening);
         if let Some(v) = self.get(name) {
             return Ok(v);
@@ -238,6 +269,11 @@ impl VolumeService {
         let wiring = wiring.ok_or_else(|| CommandError::failed("the node is shutting down"))?;
         let dir = self.dir().join(name.as_str());
         let is_new = dir.try_exists().is_ok_and(|exists| !exists);
+        let may_have_history =
+            origin == VolumeOrigin::OtherMembers && !self.members.others().is_empty();
+        if is_new && (may_have_history || self.awaited.lacks_list()) {
+            self.awaited.mark(name)?;
+        }
         let v = self.open_at(&*wiring, &dir, name).inspect_err(|_| {
             // Half a new volume would count as a damaged one, which is never tried again.
             if is_new {
@@ -246,6 +282,7 @@ impl VolumeService {
         })?;
         write_lock(&self.state.volumes).insert(name.clone(), v.clone());
         wiring.announce(name);
+        self.awaited.note_opening();
         Ok(v)
     }
 
@@ -469,6 +506,7 @@ impl VolumeService {
         std::fs::File::open(self.dir())?.sync_all()?;
         drop(guard);
         self.open_failures().remove(id);
+        self.awaited.unmark(id)?;
         std::fs::remove_dir_all(trash)?;
         disk.remove_volume(id)?;
         Ok(true)

@@ -27,6 +27,7 @@ use crate::roles::tags::NodeTags;
 use crate::settings::{SettingsService, SettingsStore};
 use crate::tokens::{AccessTokens, TokenService};
 use crate::upkeep::UpkeepService;
+use crate::volumes::awaited::AwaitedVolumes;
 use crate::volumes::{MountedFolders, VolumeService, VolumeWiring};
 use crate::{events, settings};
 
@@ -62,6 +63,7 @@ pub struct CellStateFiles {
     tags: NodeTags,
     store: SettingsStore,
     catalog: ObjectCatalog,
+    awaited: AwaitedVolumes,
 }
 
 cellfs_base::opaque_debug!(CellStateFiles);
@@ -77,6 +79,8 @@ impl CellStateFiles {
             store: SettingsStore::open(dir, inputs.cell)?,
             catalog: ObjectCatalog::open(dir.join("objects"))
                 .map_err(|e| unreadable("the catalog of objects", e))?,
+            awaited: AwaitedVolumes::load(dir)
+                .map_err(|e| unreadable("the list of awaited volumes", e))?,
         })
     }
 }
@@ -130,6 +134,7 @@ impl CellServices {
             tags,
             store,
             catalog,
+            awaited,
         } = files;
         let options = Arc::new(inputs.options);
         let folders = inputs.folders;
@@ -153,7 +158,7 @@ impl CellServices {
         ));
         let volumes = service!(VolumeService [
             options, members, settings, roles, reserve
-        ] wiring, state: Default::default());
+        ] awaited, wiring, state: Default::default());
         let events = service!(EventService [
             options, stop, members, volumes
         ] state: Default::default());

@@ -26,6 +26,9 @@ impl CheckoutService {
         }
         let mut goal = CheckoutGoal::new();
         for volume in self.volumes.all() {
+            if self.volumes.is_awaited(volume.name()) {
+                return None;
+            }
             goal.insert(volume.name().clone(), volume.view().head_dots());
         }
 

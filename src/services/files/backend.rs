@@ -32,6 +32,14 @@ pub(super) trait FilesBackend: Send + Sync {
     /// Lists the volumes on this node.
     fn list_volumes(&self) -> Vec<VolumeName>;
 
+    /// Waits briefly until the node has received a volume, or with `None` the list of volumes.
+    fn await_receipt<'a>(
+        &'a self,
+        _volume: Option<&'a VolumeName>,
+    ) -> BoxFuture<'a, FilesResult<()>> {
+        Box::pin(async move { Ok(()) })
+    }
+
     /// Returns the id of the volume that has a name.
     fn volume_id(&self, name: VolumeName) -> VolumeName {
         name

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::leaders::LeadError;
 use crate::levels::reports::ReplicaReport;
+use crate::volumes::awaited::NotReceived;
 use crate::volumes::large_file_index::LargeFileIndexError;
 
 /// The longest file or object.
@@ -156,6 +157,9 @@ pub enum FilesError {
     /// A change would write to a path that Linux and git cannot name.
     #[error("the path is longer than the limit of {PATH_BYTES_MAX} bytes")]
     PathTooLong,
+    /// The node is still joining, and cannot tell what the volume has.
+    #[error("{}", NotReceived(.0.clone()))]
+    NotReceived(VolumeName),
 }
 
 impl FilesError {
@@ -174,10 +178,17 @@ impl FilesError {
                 | Self::DiskFull
                 | Self::Node(_)
                 | Self::NoVolume(_)
+                | Self::NotReceived(_)
                 | Self::VolumeElsewhere(..)
                 | Self::VolumeUnreachable(..)
                 | Self::Lease(LeaseRefusal::Unavailable(_) | LeaseRefusal::Unconfirmed(_))
         )
+    }
+}
+
+impl From<NotReceived> for FilesError {
+    fn from(NotReceived(volume): NotReceived) -> Self {
+        Self::NotReceived(volume)
     }
 }
 

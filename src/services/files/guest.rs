@@ -95,6 +95,7 @@ impl GuestUploads {
                 .into());
         };
         self.store.check_takes_writes()?;
+        self.files.await_receipt(Some(&call.volume)).await?;
         check_names(&path.names()[grant.path.names().len()..])?;
         let is_directory = matches!(entry, GuestEntry::Directory);
         let reuses_directory = is_directory && grant.terms.upload_only;

@@ -141,7 +141,8 @@ impl FilesStore {
             _ => (false, false),
         };
         let volume = match self.volume(name) {
-            Err(_) if creates_volume => self.volumes.open(name)?,
+            Err(error @ FilesError::NotReceived(_)) => return Err(error),
+            Err(_) if creates_volume => self.volumes.open_or_create(name)?,
             found => found?,
         };
         // The directory of a link may have gone while the content arrived.

@@ -94,6 +94,9 @@ impl FilesStore {
             remover.has_applied_purges()
                 || volume.warnings().has("prune") && remover.is_view_purged()
         };
+        if self.volumes.is_awaited(name) {
+            return Err(FilesError::NotReceived(self.volumes.name_of(name)));
+        }
         match self.volumes.get(name) {
             Some(volume) if is_served(&volume) => Ok(volume),
             Some(_) => Err(FilesError::Purging(name.clone())),
@@ -185,12 +188,19 @@ impl FilesBackend for Arc<FilesStore> {
     }
 
     fn list_volumes(&self) -> Vec<VolumeName> {
-        Vec::from_iter(
-            self.volumes
-                .all()
-                .iter()
-                .map(|volume| volume.name().clone()),
-        )
+        Vec::from_iter(self.volumes.list_expected())
+    }
+
+    fn await_receipt<'a>(
+        &'a self,
+        volume: Option<&'a VolumeName>,
+    ) -> BoxFuture<'a, FilesResult<()>> {
+        Box::pin(async move {
+            match volume {
+                Some(volume) => Ok(self.volumes.await_receipt(volume).await?),
+                None => Ok(self.volumes.await_list().await?),
+            }
+        })
     }
 
     fn volume_id(&self, name: VolumeName) -> VolumeName {

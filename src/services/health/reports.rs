@@ -139,6 +139,9 @@ pub struct VolumeStatus {
     pub dirty: u64,
     /// Number of branches with announced but unfetched heads.
     pub behind: u64,
+    /// Whether this node has yet to receive the volume for the first time; absent otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
     /// `ok`, or `poisoned: ` followed by the reason.
     pub journal: String,
     /// Number of topmost paths that stay on this node.

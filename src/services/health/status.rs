@@ -280,6 +280,7 @@ impl HealthService {
 
     pub(crate) fn volume_status(&self, v: &Volume, warnings: &mut Vec<String>) -> VolumeStatus {
         let (local, local_warnings) = crate::volumes::local_paths::summarize(v);
+        warnings.extend(self.volumes.describe_awaited(v.name()));
         warnings.extend(self.volumes.store_warnings(v));
         warnings.extend(local_warnings);
         warnings.extend(crate::volumes::left_behind::list_warnings(v));
@@ -308,6 +309,7 @@ impl HealthService {
                 .collect(),
             dirty: v.dirty() as u64,
             behind,
+            incomplete: self.volumes.is_awaited(v.name()),
             local,
             journal: match v.journal().poisoned() {
                 None => "ok".to_owned(),

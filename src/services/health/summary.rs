@@ -105,6 +105,12 @@ fn describe_work(status: &NodeStatus, traffic: &TrafficReport) -> Option<String>
             None => format!("Receiving {amount}{end}"),
         });
     }
+    if let Some(volume) = status.volumes.iter().find(|volume| volume.incomplete) {
+        return Some(format!(
+            "Incomplete: volume {} has not arrived yet",
+            volume.name
+        ));
+    }
     if status.volumes.iter().any(|volume| volume.behind > 0) {
         return Some("Waiting for changes that no connected node has".to_owned());
     }

@@ -99,7 +99,11 @@ impl<'a> MirrorRound<'a> {
         }
 
         let name = setting.volume.clone();
-        let volume = this.blocking(move |this| this.volumes.open(&name)).await?;
+        let volume = this
+            .blocking(move |this| this.volumes.open_or_create(&name))
+            .await?;
+        let receipt = this.volumes.await_receipt(volume.name()).await;
+        receipt.map_err(CommandError::from)?;
         let mut local = self.read_refs(&volume, plan.may_push).await?;
         if !plan.must_ask && self.pushed.as_ref() == Some(&local) {
             return Ok(RoundOutcome::Done);

@@ -103,6 +103,9 @@ type HostStates = Vec<(NodeId, KeyState)>;
 impl LeaderService {
     /// Returns whether this node should accept requests as the leader. A wrong yes only costs time.
     pub fn is_fit(&self, volume: &VolumeName) -> bool {
+        if self.volumes.is_awaited(volume) {
+            return false;
+        }
         let lacking = {
             let state = lock(&self.state);
             if state.is_stepping_down {

@@ -4,6 +4,7 @@ pub mod copies;
 pub mod leaders;
 pub mod levels;
 pub mod ordering;
+pub mod receipt;
 pub mod replication;
 #[cfg(test)]
 mod test_kit;

@@ -21,9 +21,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::local_wait;
+use cellfs_base::stamp::Dot;
 use cellfs_base::sync::lock;
 use cellfs_network::replicator::HeadAnnouncement;
 use cellfs_network::transfer::TransferService;
+use cellfs_volume::Volume;
 use cellfs_volume::history::view::HeadInfo;
 use serde::Serialize;
 use tokio::sync::Notify;
@@ -41,7 +43,7 @@ use crate::volumes::VolumeService;
 /// Capacity of the replicator's queue. Senders block when the queue is full.
 pub const QUEUE_CAPACITY: usize = 1024;
 /// Prefix of the gossip keys holding a volume's heads.
-pub const GOSSIP_KEY: &str = "h/";
+pub const GOSSIP_KEY: &str = crate::members::state_keys::HEADS_PREFIX;
 /// Format version of flooded and gossiped head announcements. Previews use the next number.
 const VERSION: u8 = 1;
 
@@ -144,6 +146,26 @@ impl ReplicationService {
         let counts = lock(&self.state.behind);
         let behind = counts.iter().filter(|(_, count)| **count > 0);
         behind.map(|(volume, _)| volume.clone()).collect()
+    }
+
+    /// Returns whether this node lacks an announced head, also one that the replicator has yet to hear of.
+    pub(crate) fn lacks_announced_head(&self, volume: &Volume) -> bool {
+        let id = volume.name();
+        let view = volume.view();
+        let is_lacking = |head: &HeadAnnouncement| {
+            let dot = Dot {
+                branch: head.branch,
+                seq: head.seq,
+            };
+            head.volume == *id && !view.contains(&[dot])
+        };
+        let key = format!("{GOSSIP_KEY}{id}");
+        let gossips_more = |member| {
+            let peers = self.members.peers();
+            let value = peers.and_then(|peers| peers.state_value(member, &key));
+            value.is_some_and(|value| decode_gossiped_heads(&value).iter().any(is_lacking))
+        };
+        self.behind(id) > 0 || self.members.connected().into_iter().any(gossips_more)
     }
 
     /// Returns whether a member gossips heads of a volume that this node is yet to open.

@@ -34,6 +34,7 @@ use crate::levels::confirm::SyncWaiter;
 use crate::ordering::OrderingService;
 use crate::ordering::commits::CommitCourier;
 use crate::ordering::group::VoterGroup;
+use crate::receipt::ReceiptService;
 use crate::replication::driver::ReplicatorInputs;
 use crate::replication::{ReplicationService, ReplicatorMessage, driver};
 
@@ -61,6 +62,8 @@ pub struct ReplicaServices {
     pub levels: Arc<LevelService>,
     /// Answers at the level `leader`.
     pub leaders: Arc<LeaderService>,
+    /// Notices when a volume has arrived for the first time.
+    pub receipt: Arc<ReceiptService>,
 }
 
 cellfs_base::opaque_debug!(ReplicaServices);
@@ -131,6 +134,9 @@ impl ReplicaServices {
         let leaders = service!(LeaderService [
             members, roles, volumes
         ] state: Default::default(), turn_closed: Default::default());
+        let receipt = service!(ReceiptService [
+            members, settings, roles, volumes, objects, replication
+        ] answers: Default::default());
 
         Self {
             transfers,
@@ -144,6 +150,7 @@ impl ReplicaServices {
             ordering,
             levels,
             leaders,
+            receipt,
         }
     }
 

@@ -295,6 +295,7 @@ impl SftpTree<'_> {
                 .map(|name| name.as_bytes().to_vec()),
         );
         if dir.0.is_empty() {
+            self.files.await_receipt(None).await?;
             let volumes = self.files.list_volumes(&self.credentials)?;
             names = volumes
                 .into_iter()

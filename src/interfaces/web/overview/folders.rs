@@ -22,6 +22,9 @@ async fn describe_size(request: &PageRequest, id: &VolumeName) -> String {
     let Some(volume) = request.gateway.events.volumes.get(id) else {
         return "Unknown".to_owned();
     };
+    if request.gateway.events.volumes.is_awaited(id) {
+        return "Not received yet".to_owned();
+    }
     let quota = volume.limits().current().quota;
     let count = tasks::spawn_blocking(move || volume.limits().count_usage());
     match (tokio::time::timeout(COUNT_PATIENCE, count).await, quota) {

@@ -7,6 +7,9 @@ use cellfs_base::disk_space::DiskSpace;
 /// The digest of the settings. Releases without settings lack the key.
 pub(crate) const SETTINGS_KEY: &str = "settings";
 
+/// The prefix of the gossip keys that hold a volume's heads.
+pub const HEADS_PREFIX: &str = "h/";
+
 /// The gossip key of nodes that work on mirrors. Nodes of the first release lack the key.
 pub const ABLE_KEY: &str = "mirrors";
 /// The prefix of the gossip key that changes with each webhook.

@@ -73,7 +73,7 @@ pub struct SettingEntry {
     /// The node that made the change.
     pub author: NodeId,
     /// The author's clock in milliseconds, raised above the version of the replaced entry.
-    version: u64,
+    pub(crate) version: u64,
     signature: Vec<u8>,
 }
 

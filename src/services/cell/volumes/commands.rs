@@ -106,6 +106,7 @@ impl VolumeService {
                 .filter(|name| *name != id)
                 .map(String::from);
             summary.removed = self.roles.is_removed(&id);
+            summary.incomplete = self.is_awaited(&id);
         }
         all.sort_by(|a, b| a.shown_name().cmp(b.shown_name()));
         Ok(all)
@@ -137,7 +138,10 @@ impl VolumeService {
                     ))
                 })?;
         }
-        Ok(summarize(&volume))
+        Ok(VolumeSummary {
+            incomplete: self.is_awaited(volume.name()),
+            ..summarize(&volume)
+        })
     }
 
     /// Chooses the hosts of a volume, and has each of them open the volume.
@@ -150,6 +154,9 @@ impl VolumeService {
         self.members.refuse_if_read_only()?;
         let hosts = self.roles.parse_hosts(selection, private)?;
         let name = self.choose_id(name).await?;
+        // The choice of hosts would make a new volume look like a known one.
+        let id = name.clone();
+        let origin = self.blocking(move |this| Ok(this.find_origin(&id))).await?;
         if !selection.is_empty() {
             require_reachable_host(&self.roles, &name)?;
             let value = hosts
@@ -162,7 +169,8 @@ impl VolumeService {
         }
         if self.roles.hosts_volume(self.members.id(), &name) {
             let name = name.clone();
-            self.blocking(move |this| this.open(&name)).await?;
+            self.blocking(move |this| this.open_from(&name, origin))
+                .await?;
         }
         self.record_creation(&name).await?;
         let mut nodes: Vec<_> = self

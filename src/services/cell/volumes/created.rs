@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use cellfs_base::backoff::Backoff;
 use cellfs_base::id::VolumeName;
-use cellfs_base::jobs;
+use cellfs_base::{clock, jobs};
 use cellfs_control::failure::CommandResult;
 use tokio::time::sleep;
 
@@ -22,6 +22,8 @@ use crate::blocking::Blocking;
 const SETTING_PREFIX: &str = "volumes/";
 /// Pause before a volume that could not be created is tried again.
 const RETRIES: Backoff = Backoff::from_secs(1, 10);
+/// For this long, a volume of which no head is known counts as new.
+const NEW_FOR_MS: u64 = 60_000;
 
 impl VolumeService {
     /// Tells the members that a volume exists. Returns false if they have been told before.
@@ -40,8 +42,16 @@ impl VolumeService {
         self.settings.current().get(&key).is_some() || self.roles.volume_hosts(id).is_some()
     }
 
+    /// Returns whether a volume was created a moment ago. A member that does not store it then knows that it is empty.
+    pub fn was_just_created(&self, id: &VolumeName) -> bool {
+        let key = format!("{SETTING_PREFIX}{id}");
+        let settings = self.settings.current();
+        let record = settings.entries(&key).find(|entry| entry.key == key);
+        record.is_some_and(|entry| entry.version.abs_diff(clock::now_ms()) < NEW_FOR_MS)
+    }
+
     /// Returns the created volumes that this node is to store, and has not opened.
-    fn list_unopened(&self) -> BTreeSet<VolumeName> {
+    pub(super) fn list_unopened(&self) -> BTreeSet<VolumeName> {
         let settings = self.settings.current();
         let created = settings.list(SETTING_PREFIX);
         let mut names: BTreeSet<_> = created.filter_map(|(name, _)| name.parse().ok()).collect();

@@ -112,6 +112,9 @@ pub struct VolumeSummary {
     /// Whether this node keeps the volume although it was removed; absent otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
+    /// Whether this node has yet to receive the volume for the first time; absent otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
     /// The short name of the default branch; null if the volume cannot be opened.
     pub default_branch: Option<String>,
     /// The commit that the folder shows; null while the volume is empty.

@@ -128,6 +128,9 @@ impl LevelService {
     /// With `may_wait`, a pending item is checked again before the answer. Blocks on the disk.
     fn check_claim(&self, claim: &ReplicaClaim, may_wait: bool) -> VolumeResult<Vec<ReplicaState>> {
         let found = self.volumes.get(&claim.volume).map(|v| (v.view(), v));
+        // The creator of a volume asks without heads, and waits until clients can use the volume here.
+        let found =
+            found.filter(|_| !claim.heads.is_empty() || !self.volumes.is_awaited(&claim.volume));
         let Some((view, volume)) = found.filter(|(view, _)| view.contains(&claim.heads)) else {
             return Ok(vec![ReplicaState::Pending; claim.items.len()]);
         };
@@ -288,12 +291,19 @@ impl LevelService {
         path: VolumePath,
     ) -> CommandResult<PathVersion> {
         self.blocking(move |this| {
+            // The mark goes after the heads have come, so it must be read before them.
+            let is_awaited = path.is_root() && this.volumes.lacks_first_state(&volume);
             let volume = this.volumes.get(&volume);
             let found = volume.map(|v| this.read_version(&v, &path));
             let found = found.transpose().map_err(CommandError::failed)?;
-            Ok(PathVersion {
+            let version = PathVersion {
                 takes_writes: this.members.takes_writes(),
                 ..found.unwrap_or_default()
+            };
+            Ok(if is_awaited {
+                version.into_awaited()
+            } else {
+                version
             })
         })
         .await

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::LevelService;
 use super::counting::ReplicaState;
-use super::wire::{ReplicaClaim, ReplicaItem, VersionRequest};
+use super::wire::{ReplicaClaim, ReplicaItem};
 use crate::volumes::commands::CreateVolumeCommand;
 use crate::volumes::reports::VolumeHostsReport;
 
@@ -30,21 +30,6 @@ impl LevelService {
         self.await_hosts(&report.name).await;
         report.name = self.volumes.name_of(&report.name);
         Ok(report)
-    }
-
-    /// Returns whether some members are connected, and each says that a volume has no commit.
-    pub async fn is_empty_everywhere(&self, volume: &VolumeName) -> bool {
-        let request = &VersionRequest {
-            volume: volume.clone(),
-            path: Vec::new(),
-        };
-        let ask = |host| async move {
-            let version = timeout(timeouts::PROMPT_ANSWER, self.members.call(host, request)).await;
-            matches!(version, Ok(Ok(found)) if found.heads.is_empty())
-                && self.roles.hosts_volume(host, volume)
-        };
-        let answers = FanOut::new(self.members.connected(), ask).all().await;
-        !answers.is_empty() && answers.iter().all(|(_, is_empty)| *is_empty)
     }
 
     /// Waits briefly until the connected hosts have a volume. Slower hosts open the volume later.

@@ -87,6 +87,23 @@ pub(crate) struct PathVersion {
     pub(crate) takes_writes: bool,
 }
 
+impl PathVersion {
+    /// Returns the answer about the root of a volume that the member has yet to receive. No other directory is
+    /// incomplete, so the answer needs no field that earlier releases lack.
+    pub(crate) fn into_awaited(self) -> Self {
+        Self {
+            is_directory: true,
+            is_complete: false,
+            ..self
+        }
+    }
+
+    /// Returns whether the answer comes from [`Self::into_awaited`].
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.is_directory && !self.is_complete
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use cellfs_base::id::BranchId;

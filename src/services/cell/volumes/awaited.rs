@@ -1,0 +1,328 @@
+//! Remembers what a node has yet to receive for the first time: the cell's list of volumes, and single volumes.
+//!
+//! Each awaited thing is an empty file in `STATE/awaited`, so a state directory without such files has received
+//! everything. The job in `cellfs-services-replicas` that asks the members removes the files.
+//!
+//! Invariant: a mark is durable before the membership or the volume to which it belongs. Threads: any.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use cellfs_base::id::VolumeName;
+use cellfs_base::io_error::if_present;
+use cellfs_base::known_folders::KnownFolders;
+use cellfs_base::sync::lock;
+use cellfs_base::{config, durable, local_wait};
+use cellfs_control::failure::CommandError;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use super::VolumeService;
+use crate::members::state_keys::HEADS_PREFIX;
+
+const MARKS_DIR: &str = "awaited";
+/// The mark for the list of volumes. No volume can have this name.
+const LIST_MARK: &str = ".list";
+/// How long a client waits for a volume before it is told to try again.
+pub const RECEIPT_WAIT: Duration = Duration::from_secs(10);
+
+/// A client has asked for a volume that the node cannot show yet.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("this node has not received volume {0} yet; try again later, or use another node")]
+pub struct NotReceived(pub VolumeName);
+
+impl From<NotReceived> for CommandError {
+    fn from(error: NotReceived) -> Self {
+        Self::failed(error).hint("`cellfs status` shows the progress")
+    }
+}
+
+/// The marks on the disk. Blocking.
+#[derive(Clone, Copy, Debug)]
+pub struct AwaitedMarks<'a>(pub &'a Path);
+
+impl AwaitedMarks<'_> {
+    fn dir(self) -> PathBuf {
+        self.0.join(MARKS_DIR)
+    }
+
+    fn add(self, mark: &str) -> io::Result<()> {
+        durable::create_dirs_with_mode(&self.dir(), 0o700)?;
+        File::create(self.dir().join(mark))?;
+        durable::sync_dir(&self.dir())
+    }
+
+    fn remove(self, mark: &str) -> io::Result<()> {
+        match if_present(fs::remove_file(self.dir().join(mark)))? {
+            Some(()) => durable::sync_dir(&self.dir()),
+            None => Ok(()),
+        }
+    }
+
+    /// Marks the list of volumes and each stored volume, before the node becomes a member of a cell.
+    pub fn begin_join(self) -> io::Result<()> {
+        self.add(LIST_MARK)?;
+        let stored = list_names(&self.0.join("volumes"))?;
+        stored.iter().try_for_each(|id| self.add(id.as_str()))
+    }
+
+    /// Removes all marks, because the node begins a cell with what it has.
+    pub fn clear(self) -> io::Result<()> {
+        match if_present(fs::remove_dir_all(self.dir()))? {
+            Some(()) => durable::sync_dir(self.0),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether a node that is not running has yet to receive a volume.
+    pub fn includes(self, id: &VolumeName) -> io::Result<bool> {
+        Ok(
+            self.dir().join(LIST_MARK).try_exists()?
+                || self.dir().join(id.as_str()).try_exists()?,
+        )
+    }
+}
+
+fn list_names(dir: &Path) -> io::Result<BTreeSet<VolumeName>> {
+    let mut names = BTreeSet::new();
+    for entry in if_present(fs::read_dir(dir))?.into_iter().flatten() {
+        let name = entry?.file_name();
+        names.extend(
+            name.to_str()
+                .and_then(|name| name.parse::<VolumeName>().ok()),
+        );
+    }
+    Ok(names)
+}
+
+/// What a running node has yet to receive.
+#[derive(Debug)]
+pub struct AwaitedVolumes {
+    state_dir: PathBuf,
+    current: Mutex<AwaitedState>,
+    changed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct AwaitedState {
+    lacks_list: bool,
+    volumes: BTreeSet<VolumeName>,
+    /// The node knows no member that has anything, so it serves clients although the marks stay.
+    is_suspended: bool,
+}
+
+impl AwaitedVolumes {
+    /// Reads the marks of a state directory. Blocking.
+    pub(crate) fn load(state_dir: &Path) -> io::Result<Self> {
+        let dir = AwaitedMarks(state_dir).dir();
+        let state = AwaitedState {
+            lacks_list: dir.join(LIST_MARK).try_exists()?,
+            volumes: list_names(&dir)?,
+            is_suspended: false,
+        };
+        Ok(Self {
+            state_dir: state_dir.to_owned(),
+            current: Mutex::new(state),
+            changed: Notify::new(),
+        })
+    }
+
+    fn update(&self, change: impl FnOnce(&mut AwaitedState)) {
+        change(&mut lock(&self.current));
+        self.changed.notify_waiters();
+    }
+
+    /// Returns whether the node has yet to learn which volumes and objects the cell has.
+    pub fn lacks_list(&self) -> bool {
+        lock(&self.current).lacks_list
+    }
+
+    /// Returns whether clients are served although the marks stay.
+    pub fn is_suspended(&self) -> bool {
+        lock(&self.current).is_suspended
+    }
+
+    /// Returns whether clients must wait for the list of volumes.
+    fn withholds_list(&self) -> bool {
+        let state = lock(&self.current);
+        state.lacks_list && !state.is_suspended
+    }
+
+    /// Returns whether a volume has a mark of its own.
+    pub fn is_marked(&self, id: &VolumeName) -> bool {
+        lock(&self.current).volumes.contains(id)
+    }
+
+    /// Waits until `condition` holds. Looks again after each change of the marks, and when a volume opens.
+    pub async fn until(&self, condition: impl Fn() -> bool) {
+        local_wait::until(&self.changed, condition).await;
+    }
+
+    /// Lets clients in, or keeps them out again, without a change of the marks.
+    pub fn set_suspended(&self, is_suspended: bool) {
+        if self.is_suspended() != is_suspended {
+            self.update(|state| state.is_suspended = is_suspended);
+        }
+    }
+
+    /// Notes that the list of volumes has arrived. Blocking.
+    pub fn note_list(&self) -> io::Result<()> {
+        AwaitedMarks(&self.state_dir).remove(LIST_MARK)?;
+        self.update(|state| {
+            state.lacks_list = false;
+            state.is_suspended = false;
+        });
+        Ok(())
+    }
+
+    /// Notes that there is nothing to wait for. Blocking.
+    pub fn clear(&self) -> io::Result<()> {
+        AwaitedMarks(&self.state_dir).clear()?;
+        self.update(|state| *state = AwaitedState::default());
+        Ok(())
+    }
+
+    /// Marks a volume whose directory is about to be created. Blocking.
+    pub(super) fn mark(&self, id: &VolumeName) -> io::Result<()> {
+        AwaitedMarks(&self.state_dir).add(id.as_str())?;
+        self.update(|state| _ = state.volumes.insert(id.clone()));
+        Ok(())
+    }
+
+    /// Removes the mark of a volume that has arrived, or is gone. Blocking.
+    pub fn unmark(&self, id: &VolumeName) -> io::Result<()> {
+        AwaitedMarks(&self.state_dir).remove(id.as_str())?;
+        self.update(|state| _ = state.volumes.remove(id));
+        Ok(())
+    }
+
+    /// Wakes the waiting clients, because a volume has been opened.
+    pub(super) fn note_opening(&self) {
+        self.changed.notify_waiters();
+    }
+}
+
+impl VolumeService {
+    /// Returns whether this node cannot yet tell what a volume has, or whether the volume exists.
+    pub fn is_awaited(&self, id: &VolumeName) -> bool {
+        !self.awaited.is_suspended() && self.lacks_first_state(id)
+    }
+
+    /// Like [`Self::is_awaited`], also while the node serves clients for lack of a member that knows more.
+    pub fn lacks_first_state(&self, id: &VolumeName) -> bool {
+        if self.awaited.lacks_list() {
+            return true;
+        }
+        if self.get(id).is_some() {
+            return self.awaited.is_marked(id);
+        }
+        let has_failed = self.open_failures().contains_key(id);
+        !has_failed && self.stores(id) && (self.is_created(id) || self.has_gossiped_heads(id))
+    }
+
+    /// Waits briefly until this node has received a volume.
+    pub async fn await_receipt(&self, id: &VolumeName) -> Result<(), NotReceived> {
+        if !self.is_awaited(id) {
+            return Ok(());
+        }
+        let receipt = self.awaited.until(|| !self.is_awaited(id));
+        let _looked_at_below = timeout(RECEIPT_WAIT, receipt).await;
+
+        // The settings that have arrived meanwhile may say that the client's name is that of another volume.
+        if self.is_awaited(id) || self.live_id_of(id.clone()) != *id {
+            return Err(NotReceived(self.name_of(id)));
+        }
+        Ok(())
+    }
+
+    /// Waits briefly until this node knows which volumes the cell has.
+    pub async fn await_list(&self) -> Result<(), NotReceived> {
+        let arrival = self.awaited.until(|| !self.awaited.withholds_list());
+        let waited = timeout(RECEIPT_WAIT, arrival).await;
+        waited.map_err(|_| NotReceived(self.options.volume.clone()))
+    }
+
+    /// Lists the open volumes, and those that this node is about to open.
+    pub fn list_expected(&self) -> BTreeSet<VolumeName> {
+        let mut ids = self.list_unopened();
+        ids.extend(self.all().iter().map(|volume| volume.name().clone()));
+
+        let peers = self.members.peers();
+        let states = peers.map(|peers| peers.states_with_keys(|key| key.starts_with(HEADS_PREFIX)));
+        let keys = states
+            .into_iter()
+            .flatten()
+            .flat_map(|(_, state)| state.into_keys());
+        let gossiped = keys.filter_map(|key| key.strip_prefix(HEADS_PREFIX)?.parse().ok());
+        for id in BTreeSet::<VolumeName>::from_iter(gossiped) {
+            if !ids.contains(&id) && self.stores(&id) && self.is_awaited(&id) {
+                ids.insert(id);
+            }
+        }
+        ids
+    }
+
+    /// Returns whether anything here shows that a volume is not a new one. Blocking.
+    pub(super) fn may_exist_elsewhere(&self, id: &VolumeName) -> bool {
+        let folders = KnownFolders::of(&self.options.state).read();
+        // The first volume of a cell has no record of its creation.
+        id.as_str() == config::VOLUME
+            || self.is_created(id)
+            || self.has_gossiped_heads(id)
+            || folders.is_ok_and(|folders| folders.iter().any(|folder| folder.volume == *id))
+    }
+
+    fn has_gossiped_heads(&self, id: &VolumeName) -> bool {
+        let key = format!("{HEADS_PREFIX}{id}");
+        let is_gossiped = |peer| {
+            let peers = self.members.peers();
+            peers.is_some_and(|peers| peers.state_value(peer, &key).is_some())
+        };
+        self.members.connected().into_iter().any(is_gossiped)
+    }
+
+    /// Returns the warning about a volume that has not been received, for `cellfs mount` and the status.
+    pub fn describe_awaited(&self, id: &VolumeName) -> Option<String> {
+        if !self.is_awaited(id) {
+            return None;
+        }
+        let remedy = if self.members.has_connected_peers() {
+            "wait until a member has sent it"
+        } else {
+            "connect to a member. If all others are gone for good, run: cellfs node forget NODE"
+        };
+        Some(format!(
+            "volume {} is incomplete: this node has not received it yet, so its folder lacks files, and git, \
+             HTTP, SFTP and exports must wait; {remedy}",
+            self.name_of(id)
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marks_outlast_a_restart_and_end_one_by_one() {
+        let state = tempfile::tempdir().unwrap();
+        let marks = AwaitedMarks(state.path());
+        let [old, new]: [VolumeName; 2] = ["old", "new"].map(|name| name.parse().unwrap());
+        fs::create_dir_all(state.path().join("volumes/old")).unwrap();
+        assert!(!marks.includes(&old).unwrap());
+
+        marks.begin_join().unwrap();
+        assert!(marks.includes(&new).unwrap());
+        let awaited = AwaitedVolumes::load(state.path()).unwrap();
+        assert!(awaited.lacks_list() && awaited.is_marked(&old) && !awaited.is_marked(&new));
+
+        awaited.note_list().unwrap();
+        assert!(marks.includes(&old).unwrap() && !marks.includes(&new).unwrap());
+        awaited.unmark(&old).unwrap();
+        assert!(!marks.includes(&old).unwrap());
+    }
+}

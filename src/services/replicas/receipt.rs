@@ -1,0 +1,293 @@
+//! Finds out when a node has received a volume for the first time, and then lets clients in.
+//!
+//! The replicator fetches the commits. This job only asks members what they have, and `verdict` decides. A node that
+//! has joined first awaits the list of volumes, and then each volume.
+//!
+//! Invariant: the journal has the admitted heads durably before a volume's mark goes. Tasks: one job, which sleeps
+//! while nothing is awaited.
+
+mod verdict;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cellfs_base::fan_out::FanOut;
+use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::jobs::{self, Jobs};
+use cellfs_base::stamp::Dot;
+use cellfs_base::sync::lock;
+use cellfs_base::timeouts;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_network::peers::limit_silence;
+use cellfs_network::request::RequestError;
+use cellfs_volume::Volume;
+use futures::StreamExt;
+use tokio::time::{Instant, timeout};
+
+use self::verdict::{
+    ListVerdict, MemberEvidence, MemberWord, ReceiptEvidence, has_received, judge_list,
+};
+use crate::blocking::Blocking;
+use crate::levels::wire::{PathVersion, VersionRequest};
+use crate::members::MemberService;
+use crate::objects::ObjectService;
+use crate::replication::ReplicationService;
+use crate::roles::RoleService;
+use crate::settings::SettingsService;
+use crate::volumes::VolumeService;
+
+/// The time after which a member is asked again.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+/// The most members that are asked about a volume at once.
+const ASKED_MAX: usize = 8;
+/// The most volumes that are asked about at once.
+const VOLUMES_AT_ONCE: usize = 16;
+/// The pause between two looks while no member is connected.
+const OFFLINE_PAUSE: Duration = Duration::from_secs(1);
+
+/// Ends the wait for the list of volumes and for each volume.
+pub struct ReceiptService {
+    pub(crate) members: Arc<MemberService>,
+    pub(crate) settings: Arc<SettingsService>,
+    pub(crate) roles: Arc<RoleService>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) objects: Arc<ObjectService>,
+    pub(crate) replication: Arc<ReplicationService>,
+    pub(crate) answers: Mutex<BTreeMap<VolumeName, MemberAnswers>>,
+}
+
+cellfs_base::opaque_debug!(ReceiptService);
+
+type MemberAnswers = BTreeMap<NodeId, MemberAnswer>;
+
+/// A member's latest answer about the root of a volume.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberAnswer {
+    version: PathVersion,
+    /// The first heads that the member has vouched for. A node on a slow link may never catch up with the latest.
+    first_heads: Vec<Dot>,
+    time: Instant,
+}
+
+impl MemberAnswer {
+    /// `knows_absence` says that a member without the volume would know of its commits.
+    fn to_word(&self, volume: Option<&Volume>, knows_absence: bool) -> MemberWord {
+        let has_all = |heads: &[Dot]| {
+            heads.is_empty() || volume.is_some_and(|volume| volume.view().contains(heads))
+        };
+        let heads = &self.version.heads;
+        if self.version.is_awaited() {
+            MemberWord::Awaits {
+                are_here: has_all(heads),
+            }
+        } else if !heads.is_empty() {
+            MemberWord::HasCommits {
+                are_here: has_all(heads) || has_all(&self.first_heads),
+            }
+        } else if self.version.tag.is_some() || knows_absence {
+            MemberWord::HasNone
+        } else {
+            MemberWord::CannotTell
+        }
+    }
+}
+
+impl ReceiptService {
+    /// Starts the job. The node must have tried the hosts of `--join`, or it would take itself for the only member.
+    pub async fn start(self: &Arc<Self>, jobs: &Jobs) {
+        // The start reports what is incomplete, so a node that is alone must know its verdict by then.
+        self.judge_all().await;
+        jobs.spawn_for("first-receipt", self, Self::run);
+    }
+
+    async fn run(self: Arc<Self>) {
+        let awaited = &self.volumes.awaited;
+        let has_work = || awaited.lacks_list() || !self.list_marked().is_empty();
+        loop {
+            awaited.until(has_work).await;
+            if awaited.lacks_list() {
+                self.ask_about_list().await;
+            } else {
+                let ask = |volume: Arc<Volume>| self.ask_about_volume(volume);
+                let volumes = futures::stream::iter(self.list_marked());
+                volumes.for_each_concurrent(VOLUMES_AT_ONCE, ask).await;
+            }
+            let lacked_list = awaited.lacks_list();
+            self.judge_all().await;
+
+            if awaited.lacks_list() != lacked_list {
+                continue;
+            }
+            if self.members.has_connected_peers() {
+                let is_done = async { (!has_work()).then_some(()) };
+                self.volumes.check_or_wait(is_done).await;
+            } else {
+                let connection = self.members.until(|| self.members.has_connected_peers());
+                let _looked_at_again = timeout(OFFLINE_PAUSE, connection).await;
+            }
+        }
+    }
+
+    fn list_marked(&self) -> Vec<Arc<Volume>> {
+        let mut volumes = self.volumes.all();
+        volumes.retain(|volume| self.volumes.awaited.is_marked(volume.name()));
+        volumes
+    }
+
+    fn answers_about(&self, id: &VolumeName) -> MemberAnswers {
+        lock(&self.answers).get(id).cloned().unwrap_or_default()
+    }
+
+    /// Asks the members among `candidates` whose answers are missing or old.
+    async fn ask(
+        &self,
+        id: &VolumeName,
+        mut candidates: Vec<NodeId>,
+    ) -> Vec<(NodeId, PathVersion)> {
+        let known = self.answers_about(id);
+        let asked_at = |member: &NodeId| known.get(member).map(|answer| answer.time);
+        candidates.retain(|member| asked_at(member).is_none_or(|time| time.elapsed() >= ASK_EVERY));
+        candidates.sort_by_key(asked_at);
+        candidates.truncate(ASKED_MAX);
+
+        let request = &VersionRequest {
+            volume: id.clone(),
+            path: Vec::new(),
+        };
+        let call =
+            |member| limit_silence(timeouts::PROMPT_ANSWER, self.members.call(member, request));
+        let outcomes = FanOut::new(candidates, call).all().await.into_iter();
+        let answers = outcomes.filter_map(|(member, outcome)| Some((member, outcome.ok()?.ok()?)));
+        answers.collect()
+    }
+
+    fn note_answers(&self, id: &VolumeName, versions: Vec<(NodeId, PathVersion)>) {
+        let mut all = lock(&self.answers);
+        let answers = all.entry(id.clone()).or_default();
+        for (member, version) in versions {
+            let earlier = answers
+                .remove(&member)
+                .filter(|earlier| !earlier.version.is_awaited() && !earlier.first_heads.is_empty());
+            let first_heads =
+                earlier.map_or_else(|| version.heads.clone(), |earlier| earlier.first_heads);
+            let answer = MemberAnswer {
+                version,
+                first_heads,
+                time: Instant::now(),
+            };
+            answers.insert(member, answer);
+        }
+    }
+
+    async fn ask_about_volume(&self, volume: Arc<Volume>) {
+        let id = volume.name();
+        let known = self.answers_about(id);
+        let has_commits = |member: &NodeId| {
+            let version = known.get(member).map(|answer| &answer.version);
+            version.is_some_and(|version| !version.is_awaited() && !version.heads.is_empty())
+        };
+        let mut candidates = self.members.connected();
+        // One member that has the volume is enough, and a large cell has many.
+        if candidates.iter().any(has_commits) {
+            candidates.retain(has_commits);
+        }
+        let versions = self.ask(id, candidates).await;
+        self.note_answers(id, versions);
+    }
+
+    /// A member that has received any volume knows the list, so the question is about this node's own volume.
+    async fn ask_about_list(&self) {
+        let id = &self.volumes.options.volume;
+        let mut candidates = self.members.connected();
+        candidates.retain(|member| self.settings.has_arrived_from(*member));
+        let versions = self.ask(id, candidates).await;
+
+        let informed = versions.iter().filter(|(_, version)| !version.is_awaited());
+        let source = informed.max_by_key(|(member, _)| self.members.may_write(*member));
+        if let Some((member, _)) = source {
+            match self.objects.copy_catalog(*member).await {
+                // A release without objects refuses the request.
+                Ok(()) | Err(RequestError::Refused) => {}
+                Err(error) => return tracing::debug!(%error, "cannot copy the list of objects"),
+            }
+        }
+        self.note_answers(id, versions);
+    }
+
+    fn gather_members(&self, id: &VolumeName, volume: Option<&Volume>) -> Vec<MemberEvidence> {
+        let answers = self.answers_about(id);
+        let connected = self.members.connected();
+        let knows_absence =
+            self.roles.volume_hosts(id).is_none() || self.volumes.was_just_created(id);
+        let describe = |node: NodeId| MemberEvidence {
+            word: answers
+                .get(&node)
+                .map(|answer| answer.to_word(volume, knows_absence)),
+            is_connected: connected.contains(&node),
+            is_host: self.roles.hosts_volume(node, id),
+        };
+        let others = self.members.others().into_iter();
+        others.map(|member| describe(member.node)).collect()
+    }
+
+    async fn judge_all(self: &Arc<Self>) {
+        let judged = self.blocking(|this| {
+            if this.volumes.awaited.lacks_list() && !this.judge_list()? {
+                return Ok(());
+            }
+            let marked = this.list_marked();
+            marked
+                .iter()
+                .try_for_each(|volume| this.judge_volume(volume))
+        });
+        jobs::try_round("cannot note that a volume has been received", judged).await;
+    }
+
+    /// Returns whether the list has been received. Blocking.
+    fn judge_list(&self) -> CommandResult<bool> {
+        let options = &self.volumes.options;
+        let members = self.gather_members(&options.volume, None);
+        let is_seeking = self.members.may_be_in_larger_cell()
+            || options.secret.is_some() && options.reach.discovers && members.is_empty();
+        // Nodes that have begun to write are a cell of their own, and must not depend on a host that never comes.
+        let volumes = self.volumes.all();
+        let is_unused = volumes.iter().all(|volume| volume.view().heads.is_empty());
+
+        let awaited = &self.volumes.awaited;
+        match judge_list(&members, is_seeking && is_unused) {
+            ListVerdict::Wait => awaited.set_suspended(false),
+            ListVerdict::ServeForNow => awaited.set_suspended(true),
+            // Clients have used these volumes already, and need not wait for a member that has gone since.
+            ListVerdict::NobodyKnowsMore if awaited.is_suspended() => awaited.clear()?,
+            ListVerdict::NobodyKnowsMore | ListVerdict::Received => awaited.note_list()?,
+        }
+        Ok(!awaited.lacks_list())
+    }
+
+    /// Blocking.
+    fn judge_volume(&self, volume: &Volume) -> CommandResult<()> {
+        let id = volume.name();
+        let answers = self.answers_about(id);
+        let is_foreign = |author: NodeId| {
+            let answer = answers.get(&author);
+            author != self.members.id() && answer.is_none_or(|answer| !answer.version.is_awaited())
+        };
+        let evidence = ReceiptEvidence {
+            members: self.gather_members(id, Some(volume)),
+            lacks_announced_head: self.replication.lacks_announced_head(volume),
+            has_foreign_head: volume.view().heads.iter().any(|head| is_foreign(head.node)),
+        };
+        if !has_received(&evidence) {
+            return Ok(());
+        }
+
+        // A power loss must not leave an empty volume without its mark.
+        let journal = volume.journal();
+        journal.sync(journal.last()).map_err(CommandError::failed)?;
+        self.volumes.awaited.unmark(id)?;
+        lock(&self.answers).remove(id);
+        self.volumes.note_arrival();
+        Ok(())
+    }
+}
