@@ -51,6 +51,7 @@ const OWN_STEP_KINDS: &[StepKind] = &[
     kind("disks", "free-room", &[Running, Word(&["delete", "purge", "gc", "policy"]), FILE], damage::free_room),
     kind("disks", "write-until-full", &[Running, Word(&["run", "stop", "kill"])], damage::write_until_full),
     kind("disks", "flip-bit", &[Member], damage::flip_bit),
+    kind("disks", "remove-file", &[Member, Word(&["stop", "kill"])], damage::remove_file),
     kind("disks", "clone", &[Member], faults::run_clone),
     kind("locks", "count", &[Running], ordered::count),
     kind("locks", "write-until-refused", &[Running], ordered::write_until_refused),
@@ -80,6 +81,9 @@ const OWN_MOTIFS: &[&str] = &[
     "write A F ?; write B E ?; add A ? ?; free-room A ? F; flip-bit B; flip-bit C; free-room C ? E",
     "write A F large; write A F large; settle; crash B purge F ?; | crash C purge E ?; settle; | purge-in-transit A B G",
     "write-blob A F; write-blob A E; settle; crash B convert F ?; | settle; convert A D ?; crash C purge F ? | crash A gc F ?",
+    // Nodes lose files of their state directories.
+    "write A F ?; add B ? ?; count A | purge A F whole | policy A second+history; write C E ?; | gc A;
+     remove-file A ?; remove-file B ?; write B G ?; remove-file C ?",
     // A node fills its disk with its own writes.
     "write A F ?; write-until-full A ?; | write-until-full B ?; free-room A ? F",
     // A cached copy becomes the last one.

@@ -58,6 +58,7 @@ const ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
         parent: "volume",
         modules: &[
+            "state_files",
             "journal",
             "error",
             "history",

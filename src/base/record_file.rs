@@ -1,8 +1,8 @@
 //! An append-only file of fixed-size records: 8 bytes of magic, then each record and its CRC-32.
 //!
-//! Invariants: records are durable when a write returns, except in a cache. Invalid records at the
-//! end count as torn, and the next append cuts them off. An invalid record before a valid one is
-//! damage, which only a cache may drop in silence. Threads: the owner locks.
+//! Invariants: records are durable when a write returns, except in a cache. An end that a crash can
+//! have left counts as torn, and the next append cuts it off. Any other invalid record is damage,
+//! which only a cache may drop in silence. Threads: the owner locks.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -40,9 +40,9 @@ enum InvalidRecord {
 #[derive(Debug, Default)]
 struct RecordScan {
     valid: u64,
-    /// The positions of the invalid records before the last valid one.
+    /// The positions of the invalid records before the torn end.
     damaged: Vec<u64>,
-    /// The bytes after the last valid record.
+    /// The bytes after the last record that is valid or damaged.
     torn_bytes: u64,
     /// The file exists without content, although every write leaves at least the magic.
     is_emptied: bool,
@@ -82,6 +82,9 @@ fn scan<const N: usize>(
             valid_end = position + 1;
         } else if at_invalid == InvalidRecord::Stop {
             break;
+        } else if !crc::may_be_torn(offset_of::<N>(position), &frame) {
+            found.damaged.extend(valid_end..=position);
+            valid_end = position + 1;
         }
     }
     found.torn_bytes = len.saturating_sub(offset_of::<N>(valid_end));
@@ -254,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_costs_one_record_and_leaves_a_note_but_a_torn_end_leaves_none() {
+    fn damage_costs_one_record_and_leaves_a_note() {
         for damaged in 0..4_u8 {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("numbers");
@@ -269,7 +272,28 @@ mod tests {
             expected.push(9);
             assert_eq!(open(&path).1, expected);
             let notes = DamageNotes::beside(&path).list_warnings();
-            assert_eq!(notes.len(), usize::from(damaged < 3), "{notes:?}");
+            assert_eq!(notes.len(), 1, "{notes:?}");
+        }
+    }
+
+    #[test]
+    fn a_torn_end_leaves_no_note() {
+        // The last record has its first four bytes in one sector, and its last byte in the next.
+        let whole = encode(&MAGIC, &[[7]; 101]);
+        assert_eq!(whole.len(), 513);
+        for (len, zeros) in [
+            (511, 0..0),
+            (513, 508..513),
+            (513, 508..512),
+            (513, 512..513),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("numbers");
+            let mut bytes = whole[..len].to_vec();
+            bytes[zeros].fill(0);
+            std::fs::write(&path, bytes).unwrap();
+            assert_eq!(open(&path).1, [7; 100]);
+            assert!(DamageNotes::beside(&path).list_warnings().is_empty());
         }
     }
 

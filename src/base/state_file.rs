@@ -116,7 +116,8 @@ impl StateFormat {
         value.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
-    /// Reads a file that the node can do without. Logs why an existing file is ignored.
+    /// Reads a file that is declared as a cache, or whose damage the start has noted. Logs why an existing file is
+    /// ignored.
     #[must_use]
     pub fn read_or_default<T: DeserializeOwned + Default>(&self, path: &Path) -> T {
         let value = self.read(path).inspect_err(|error| {

@@ -31,7 +31,7 @@ pub fn read(path: &Path) -> io::Result<Option<String>> {
     Ok(stored.map(|(_, text)| text))
 }
 
-/// Reads a file whose loss only repeats work or keeps content. A damaged file counts as empty.
+/// Reads a file that is declared as a cache, or whose damage the start has noted. A damaged file counts as empty.
 #[must_use]
 pub fn read_or_empty(path: &Path) -> String {
     read(path).ok().flatten().unwrap_or_default()

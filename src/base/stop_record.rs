@@ -99,7 +99,7 @@ impl StopRecord {
     }
 
     /// Lists the files that no longer begin with their recorded content. A missing file is left out,
-    /// because removing a file is how people start it afresh.
+    /// because the list of expected files shows its loss.
     #[must_use]
     pub fn list_changed(self, state_dir: &Path) -> Vec<PathBuf> {
         let is_changed = |recorded: &RecordedFile| match File::open(state_dir.join(&recorded.path))

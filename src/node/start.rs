@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::id::NodeId;
-use cellfs_base::stop_record::StopRecord;
 use cellfs_base::sync::lock;
 use cellfs_base::thread_panics;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
@@ -89,9 +88,9 @@ fn run_inner(
     cellfs_base::sys::limit_free_memory();
     let state = options.state.clone();
     refuse_start_in_backup(&state)?;
-    let last_stop = StopRecord::read(&state);
+    let last_run = state_check::LastRun::read(&state);
     let lock = StateLock::acquire(&state)?;
-    state_check::check_at_start(&state, last_stop)?;
+    state_check::check_at_start(&state, last_run)?;
     let mut options = options;
     let inherited = InheritedState::read(&mut options);
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -374,6 +373,7 @@ async fn start_services(
     ssh.serve(SshGateway::new(node, site.clone()), &node.cell.jobs);
     serve_http(node, port.listener, site);
     node.start_mirrors();
+    state_check::watch_files(&node.cell.jobs, &node.cell.options.state);
     let control = ControlServer::bind(lock)
         .map_err(|e| CommandError::failed(format!("control socket: {e}")))?;
     let control = Arc::new(control);

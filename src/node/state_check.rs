@@ -1,100 +1,51 @@
-//! Looks for damage that the state directory has suffered while the node was stopped, and for a restore.
+//! Looks for the damage and the losses that the state directory has suffered, and for a restore.
 //!
-//! Only the files that cannot show every loss by themselves are listed here. `docs/dev/storage-formats.md` has each
-//! file's answer to damage.
+//! The declarations of [`cellfs_volume::state_files`] say which files are checked, and what the node does about each.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use cellfs_base::damage_notes::DamageNotes;
+use cellfs_base::jobs::{self, Jobs};
 use cellfs_base::state_origin::StateOrigin;
-use cellfs_base::state_text;
 use cellfs_base::stop_record::StopRecord;
-use cellfs_services::ordering::distrust_log;
+use cellfs_base::{durable, state_text, tasks};
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::ordering::{distrust_log, replace_lost_log};
 use cellfs_volume::removal::repair_shallow_file;
+use cellfs_volume::state_files::expected::{self, LostFile, NodeActivity};
+use cellfs_volume::state_files::{
+    DamageAnswer, DeclaredFile, JOURNALS, LossAnswer, SHALLOW_COMMITS, STATE_FILES, StoredFormat,
+    VOTER_LOGS, VOTER_SNAPSHOTS, list_paths,
+};
 
-const VOTER_LOGS: &str = "ordering/*/log";
-const JOURNALS: &str = "volumes/*/journal/*";
-/// These files are recorded too, but the node rebuilds them.
-const SHALLOW_FILES: &str = "volumes/*/git/shallow";
+/// The time after which a new file is in the list of expected files.
+const RENEWAL_PAUSE: Duration = Duration::from_secs(5);
 
-/// The recorded files, each with what it holds. `*` stands for every name in a directory.
-const RECORDED_FILES: [(&str, &str); 15] = [
-    ("node.key", "this node's identity"),
-    ("tokens", "the tokens of cellfs volume url"),
-    ("tags", "this node's tags"),
-    ("kv.json", "this node's entries of cellfs gossip kv"),
-    ("remembered.toml", "the settings of cellfs config"),
-    ("objects", "the list of objects"),
-    (VOTER_LOGS, "this node's votes"),
-    (JOURNALS, "the latest writes"),
-    ("volumes/*/git/config", "the settings of a repository"),
-    ("volumes/*/adopted", "the list of adopted files"),
-    ("volumes/*/away", "the list of copies"),
-    ("volumes/*/content/away", "the list of copies"),
-    ("volumes/*/lfs/heads", "the index of large files"),
-    ("volumes/*/lfs/locks", "git-lfs locks"),
-    (
-        "volumes/*/void-purges",
-        "the list of a forgotten node's purges",
-    ),
-];
-
-/// The files of [`state_text`].
-const TEXT_FILES: [&str; 11] = [
-    "tags",
-    "kv.json",
-    "departed-members",
-    "upgraded-members",
-    "mirrors/*",
-    "volumes/*/lfs/locks",
-    "volumes/*/pruned",
-    "volumes/*/erased",
-    "volumes/*/uncompacted",
-    "volumes/*/former-heads",
-    "volumes/*/void-purges",
-];
-
-/// Lists the files that match a pattern, by their paths from the state directory.
-fn list_files(state: &Path, pattern: &str) -> Vec<PathBuf> {
-    let mut paths = vec![PathBuf::new()];
-    for name in pattern.split('/') {
-        let extend = |dir: &PathBuf| {
-            if name != "*" {
-                return vec![dir.join(name)];
-            }
-            let entries = fs::read_dir(state.join(dir))
-                .into_iter()
-                .flatten()
-                .flatten();
-            entries.map(|entry| dir.join(entry.file_name())).collect()
-        };
-        paths = paths.iter().flat_map(extend).collect();
-    }
-    paths.retain(|path| state.join(path).is_file());
-    paths
-}
-
-/// Returns whether a segment belongs to a journal that has lost all its bytes. A crash can leave an empty segment, but
-/// only beside an older one, or in a volume without commits.
-fn is_emptied_journal(segment: &Path) -> bool {
-    let Some(volume) = segment.ancestors().nth(2) else {
-        return false;
-    };
-    let is_empty = |path: &PathBuf| {
-        volume
-            .join(path)
+/// Lists the journals of volumes with commits that have no byte left. A crash can leave an empty segment, but only
+/// beside an older one, or in a volume without commits.
+fn list_emptied_journals(state: &Path) -> Vec<PathBuf> {
+    let packs = list_paths(state, "volumes/*/git/objects/pack/*");
+    let to_journal = |pack: &PathBuf| PathBuf::from_iter(pack.iter().take(2)).join("journal");
+    let mut journals = BTreeSet::from_iter(packs.iter().map(to_journal));
+    for segment in JOURNALS.list_in(state) {
+        if state
+            .join(&segment)
             .metadata()
-            .is_ok_and(|file| file.len() == 0)
-    };
-    list_files(volume, "journal/*").iter().all(is_empty)
-        && !list_files(volume, "git/objects/pack/*").is_empty()
+            .is_ok_and(|file| file.len() > 0)
+        {
+            journals.retain(|journal| !segment.starts_with(journal));
+        }
+    }
+    journals.into_iter().collect()
 }
 
 /// Gives each pack without an index, and each index without a pack, an empty partner. The pair is then repaired like
 /// any damaged one. Otherwise the lone file would be deleted as the leftover of a crash.
 fn complete_packs(state: &Path) -> io::Result<()> {
-    for path in list_files(state, "volumes/*/git/objects/pack/*") {
+    for path in list_paths(state, "volumes/*/git/objects/pack/*") {
         let partner = match path.extension().and_then(|extension| extension.to_str()) {
             Some("pack") => state.join(path.with_extension("idx")),
             Some("idx") => state.join(path.with_extension("pack")),
@@ -122,13 +73,31 @@ fn repair_or_note_shallow_file(state: &Path, path: &Path) -> io::Result<()> {
     DamageNotes::in_dir(state).add(&note)
 }
 
+/// Keeps the list of expected files up to date while the node runs.
+pub(super) fn watch_files(jobs: &Jobs, state: &Path) {
+    let state = state.to_owned();
+    jobs.spawn("state-files", move || renew_expected_files(state.clone()));
+}
+
+async fn renew_expected_files(state: PathBuf) {
+    loop {
+        let state = state.clone();
+        let renewal = tasks::spawn_blocking(move || expected::renew(&state, NodeActivity::Running));
+        // Other jobs report a disk that is full or fails.
+        if let Ok(Err(error)) = jobs::round(renewal).await {
+            tracing::debug!(%error, "cannot renew the list of expected files");
+        }
+        tokio::time::sleep(RENEWAL_PAUSE).await;
+    }
+}
+
 /// Records the files of a node that has stopped cleanly. Blocking.
 pub(super) fn record_stop(state: &Path) {
-    let patterns = RECORDED_FILES.map(|(pattern, _)| pattern);
-    let paths = patterns
-        .into_iter()
-        .chain([SHALLOW_FILES])
-        .flat_map(|pattern| list_files(state, pattern));
+    if let Err(error) = expected::renew(state, NodeActivity::Stopped) {
+        tracing::warn!(%error, "cannot list the state files, so the next start may not notice a lost one");
+    }
+    let recorded = STATE_FILES.iter().filter(|file| file.is_recorded_at_stop());
+    let paths = recorded.flat_map(|file| file.list_in(state));
     if let Err(error) = StopRecord::write(state, paths.collect()) {
         tracing::warn!(%error, "cannot record the clean stop, so the next start treats it as a crash");
     }
@@ -136,58 +105,148 @@ pub(super) fn record_stop(state: &Path) {
 
 /// Gives the files with text the form that releases before 0.3.0 read. Blocking.
 pub(super) fn make_texts_bare(state: &Path) -> io::Result<()> {
-    let mut paths = TEXT_FILES
+    // A file with an empty text is removed.
+    expected::remove(state)?;
+    let texts = STATE_FILES
         .iter()
-        .flat_map(|pattern| list_files(state, pattern));
+        .filter(|file| file.format == StoredFormat::Text);
+    let mut paths = texts.flat_map(|file| file.list_in(state));
     paths.try_for_each(|path| state_text::make_bare(&state.join(path)))
 }
 
-/// Notes the files that are damaged or have changed since the stop, and whether the state is a copy. Blocking.
-pub(super) fn check_at_start(state: &Path, stop: Option<StopRecord>) -> io::Result<()> {
-    let tags = state.join("tags");
-    // An earlier release left an empty file for no tags. Only that release also left no origin.
-    if !StateOrigin::exists(state) && tags.metadata().is_ok_and(|file| file.len() == 0) {
-        fs::remove_file(tags)?;
-    }
+/// What the previous run has left for the check. It must be read before the state directory is locked.
+#[derive(Debug)]
+pub(super) struct LastRun {
+    stop: Option<StopRecord>,
+    /// Whether the list of expected files is that of a clean stop.
+    activity: NodeActivity,
+}
 
-    if stop.is_some() {
-        complete_packs(state)?;
-    }
-    let changed = stop
-        .map(|stop| stop.list_changed(state))
-        .unwrap_or_default();
-    for (pattern, content) in RECORDED_FILES {
-        let is_damaged = |path: &PathBuf| {
-            changed.contains(path)
-                || pattern == JOURNALS && is_emptied_journal(&state.join(path))
-                || TEXT_FILES.contains(&pattern) && state_text::read(&state.join(path)).is_err()
+impl LastRun {
+    pub(super) fn read(state: &Path) -> Self {
+        let stop = StopRecord::read(state);
+        let activity = if stop.is_some() && !expected::is_outdated(state) {
+            NodeActivity::Stopped
+        } else {
+            NodeActivity::Running
         };
-        for path in list_files(state, pattern).into_iter().filter(is_damaged) {
-            let path = state.join(path);
-            if pattern == VOTER_LOGS {
-                distrust_log(&path)?;
-            }
-            let note = format!(
-                "{} was damaged or edited while the node was stopped, and holds {content}",
-                path.display()
-            );
-            DamageNotes::in_dir(state).add(&note)?;
-        }
+        Self { stop, activity }
     }
-    for path in list_files(state, SHALLOW_FILES) {
-        if changed.contains(&path) {
-            repair_or_note_shallow_file(state, &state.join(path))?;
-        }
-    }
-    StopRecord::remove(state)?;
+}
 
+/// Answers the damage of one file, or a loss that counts as damage. `what` says what has happened to the file.
+fn answer_damage(state: &Path, path: &Path, file: &DeclaredFile, what: &str) -> io::Result<()> {
+    let path = state.join(path);
+    if *file == SHALLOW_COMMITS {
+        return repair_or_note_shallow_file(state, &path);
+    }
+    if *file == VOTER_LOGS {
+        distrust_log(&path)?;
+    }
+    // The owner of such a file repairs it.
+    if file.on_damage == DamageAnswer::Repaired {
+        return Ok(());
+    }
+    let note = format!("{} {what} {}", path.display(), file.content);
+    DamageNotes::in_dir(state).add(&note)
+}
+
+/// Answers each file that is in `changed`, or has a broken envelope.
+fn check_for_damage(state: &Path, changed: &[PathBuf]) -> io::Result<()> {
+    const DAMAGED: &str = "was damaged or edited while the node was stopped, and holds";
+    for file in STATE_FILES.iter().filter(|file| file.is_recorded_at_stop()) {
+        for path in file.list_in(state) {
+            if changed.contains(&path) || file.has_broken_envelope(&state.join(&path)) {
+                answer_damage(state, &path, file, DAMAGED)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Lets the node go on without a lost file.
+fn answer_loss(state: &Path, lost: &LostFile) -> io::Result<()> {
+    const MISSING: &str = "is missing, and held";
+    let path = state.join(&lost.path);
+    if lost.declared.on_loss == LossAnswer::CountsAsDamage {
+        durable::create_dirs(path.parent().unwrap_or(state))?;
+        durable::replace(&path, b"", 0o600)?;
+        return answer_damage(state, &lost.path, lost.declared, MISSING);
+    }
+    let note = format!("{} {MISSING} {}", path.display(), lost.declared.content);
+    DamageNotes::in_dir(state).add(&note)?;
+    if [VOTER_LOGS, VOTER_SNAPSHOTS].contains(lost.declared) {
+        replace_lost_log(&path.with_file_name("log"))?;
+    }
+    Ok(())
+}
+
+/// Returns the error for files without which the node does not start.
+fn refuse_start(state: &Path, lost: &[LostFile]) -> CommandError {
+    let describe = |file: &LostFile| {
+        let path = state.join(&file.path);
+        format!(
+            "{} is missing, and held {}",
+            path.display(),
+            file.declared.content
+        )
+    };
+    let what = Vec::from_iter(lost.iter().map(describe)).join("; ");
+    let ends_membership = |file: &LostFile| file.declared.on_loss == LossAnswer::EndsMembership;
+    let way_on = if lost.iter().any(ends_membership) {
+        let cell = state.join("cell");
+        format!(
+            "remove {}, and join again with a ticket; the files are kept",
+            cell.display()
+        )
+    } else {
+        let list = state.join(expected::FILE_NAME);
+        format!(
+            "remove {} to start without it; other members then send the cell's settings and revocations again",
+            list.display()
+        )
+    };
+    CommandError::failed(what).hint(format!("restore the file from a backup, or {way_on}"))
+}
+
+/// Answers the files that have gone. Returns those without which the node does not start.
+fn check_for_losses(state: &Path, activity: NodeActivity) -> io::Result<Vec<LostFile>> {
+    // After `cellfs node restart` programs are using the folders, so the node must keep running.
+    let may_refuse = !cellfs_control::restart::takes_over();
+    let mut needed = Vec::new();
+    let lost = expected::list_lost(state, activity);
+    for file in &lost {
+        match file.declared.on_loss {
+            LossAnswer::Refused if may_refuse => needed.push(file.clone()),
+            LossAnswer::EndsMembership => needed.push(file.clone()),
+            _ => answer_loss(state, file)?,
+        }
+    }
+    for journal in list_emptied_journals(state) {
+        if !lost.iter().any(|file| file.path.starts_with(&journal)) {
+            answer_damage(state, &journal, &JOURNALS, "is empty, and held")?;
+        }
+    }
+
+    // The start itself replaces some files, so the list begins anew once the node runs.
+    if needed.is_empty() {
+        expected::remove(state)?;
+    } else {
+        let paths = needed.iter().map(|file| file.path.clone());
+        expected::write(state, &paths.collect())?;
+    }
+    Ok(needed)
+}
+
+/// Notes whether the state directory is a copy.
+fn check_origin(state: &Path) -> io::Result<()> {
     let origin = StateOrigin::read(state)?;
     if origin.is_stored(state) {
         return Ok(());
     }
     // On other disks, each log recognizes a copy by itself.
     if origin.copied_ms.is_some() && !origin.has_creation_times() {
-        for path in list_files(state, VOTER_LOGS) {
+        for path in VOTER_LOGS.list_in(state) {
             distrust_log(&state.join(path))?;
         }
     }
@@ -197,9 +256,72 @@ pub(super) fn check_at_start(state: &Path, stop: Option<StopRecord>) -> io::Resu
     Ok(())
 }
 
+/// Answers the files that are damaged, changed or lost, and notes whether the state is a copy. Blocking.
+pub(super) fn check_at_start(state: &Path, last_run: LastRun) -> CommandResult<()> {
+    let tags = state.join("tags");
+    // An earlier release left an empty file for no tags. Only that release also left no origin.
+    if !StateOrigin::exists(state) && tags.metadata().is_ok_and(|file| file.len() == 0) {
+        fs::remove_file(tags)?;
+    }
+
+    let mut changed = Vec::new();
+    if let Some(stop) = last_run.stop {
+        complete_packs(state)?;
+        changed = stop.list_changed(state);
+    }
+    check_for_damage(state, &changed)?;
+    let needed = check_for_losses(state, last_run.activity)?;
+    StopRecord::remove(state)?;
+    if !needed.is_empty() {
+        return Err(refuse_start(state, &needed));
+    }
+    Ok(check_origin(state)?)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn check(state: &Path) -> CommandResult<()> {
+        check_at_start(state, LastRun::read(state))
+    }
+
+    #[test]
+    fn lost_settings_stop_each_start_until_a_person_accepts_the_loss() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = dir.path();
+        fs::create_dir(state.join("cell")).unwrap();
+        for name in ["lock", "cell/settings", "tags"] {
+            fs::write(state.join(name), "1").unwrap();
+        }
+        expected::renew(state, NodeActivity::Running).unwrap();
+        fs::remove_file(state.join("cell/settings")).unwrap();
+        fs::remove_file(state.join("tags")).unwrap();
+        for _ in 0..2 {
+            let error = check(state).unwrap_err();
+            assert!(error.what.contains("cell/settings is missing"), "{error:?}");
+        }
+
+        fs::remove_file(state.join(expected::FILE_NAME)).unwrap();
+        check(state).unwrap();
+        let notes = DamageNotes::in_dir(state).list_warnings();
+        assert!(matches!(&notes[..], [note] if note.contains("tags is missing")));
+    }
+
+    #[test]
+    fn a_node_that_loses_its_marks_still_awaits_its_volumes() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = dir.path();
+        let names = ["lock", "awaited/.list", "awaited/cell"];
+        fs::create_dir(state.join("awaited")).unwrap();
+        for name in names {
+            fs::write(state.join(name), "").unwrap();
+        }
+        record_stop(state);
+        fs::remove_dir_all(state.join("awaited")).unwrap();
+        check(state).unwrap();
+        assert!(names.iter().all(|name| state.join(name).exists()));
+    }
 
     #[test]
     fn empty_tags_are_damage_unless_an_earlier_release_has_left_them() {
@@ -208,7 +330,7 @@ mod tests {
         fs::write(state.join("lock"), "1").unwrap();
         for is_noted in [false, true] {
             fs::write(state.join("tags"), "").unwrap();
-            check_at_start(state, None).unwrap();
+            check(state).unwrap();
             assert_eq!(state.join("damaged").exists(), is_noted);
         }
     }
@@ -221,7 +343,7 @@ mod tests {
         for (file, is_noted) in [("journal/1.log", false), ("git/objects/pack/1.pack", true)] {
             fs::create_dir_all(volume.join(file).parent().unwrap()).unwrap();
             fs::write(volume.join(file), "").unwrap();
-            check_at_start(dir.path(), None).unwrap();
+            check(dir.path()).unwrap();
             assert_eq!(dir.path().join("damaged").exists(), is_noted);
         }
     }

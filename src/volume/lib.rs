@@ -5,6 +5,7 @@
 //!
 //! | Module | Job |
 //! |---|---|
+//! | `state_files` | Declares each file of a state directory |
 //! | `journal` | Logs the writes that no commit has yet |
 //! | `error` | Names the failures |
 //! | `history` | Stores commits, and derives the view |
@@ -74,6 +75,7 @@ mod receiving;
 pub mod recovery;
 pub mod removal;
 pub mod rules;
+pub mod state_files;
 pub mod upkeep;
 
 use committing::{holds, worker};

@@ -9,6 +9,7 @@
 mod adopt;
 mod cut;
 pub mod expire;
+mod former_heads;
 mod kept;
 mod live;
 mod local_history;
@@ -60,8 +61,6 @@ const PRUNED_FILE: &str = "pruned";
 const ERASED_FILE: &str = "erased";
 /// The purges whose deleted chunks may still be readable in their packs.
 const UNCOMPACTED_FILE: &str = "uncompacted";
-/// Earlier heads of this node that a cut has disconnected from the view.
-const FORMER_HEADS_FILE: &str = "former-heads";
 
 /// How far a node has got with a purge.
 #[derive(
@@ -106,19 +105,18 @@ pub struct HistoryRemover {
 
 cellfs_base::opaque_debug!(HistoryRemover);
 
-/// Reads a file of ids. Losing such a file only repeats work or keeps content.
+/// Reads a file of ids, and takes a damaged one for empty. The caller must then only repeat work or keep content.
 fn read_ids(path: &Path) -> BTreeSet<Oid> {
     read_whole_ids(path).unwrap_or_default()
 }
 
-/// Reads a file of ids that is removed instead of emptied. Returns `None` if the file is damaged.
+/// Reads a file of ids. Returns `None` if the file is damaged.
 fn read_whole_ids(path: &Path) -> Option<BTreeSet<Oid>> {
     let Some(text) = state_text::read(path).ok()? else {
         return Some(BTreeSet::new());
     };
-    let lines = text.strip_suffix('\n')?.split('\n');
-    lines
-        .map(|hex| Oid::from_hex(hex.as_bytes()).ok())
+    text.split_inclusive('\n')
+        .map(|line| Oid::from_hex(line.strip_suffix('\n')?.as_bytes()).ok())
         .collect()
 }
 
@@ -359,18 +357,5 @@ impl HistoryRemover {
             .purges
             .iter()
             .any(|(note, _)| view.contains(&[note.stamp.dot()]))
-    }
-
-    /// Returns earlier heads whose history is still stored, but no longer reachable from the view.
-    pub(crate) fn former_heads(&self) -> BTreeSet<Oid> {
-        let mut heads = read_ids(&self.store.dir.join(FORMER_HEADS_FILE));
-        heads.retain(|id| self.repo.has(id).unwrap_or(false));
-        heads
-    }
-
-    fn add_former_heads(&self, view: &View) -> VolumeResult<()> {
-        let mut heads = self.former_heads();
-        heads.extend(view.heads.iter().map(|head| head.id));
-        Ok(write_ids(&self.store.dir.join(FORMER_HEADS_FILE), &heads)?)
     }
 }

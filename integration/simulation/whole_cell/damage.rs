@@ -1,11 +1,13 @@
-//! Steps with a disk that is full or has a wrong bit, from which the node must find a way out.
+//! Steps with a disk that is full, has a wrong bit or has lost files, from which the node must find a way out.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cellfs_base::disk_reserve::FLOOR_BYTES;
+use cellfs_volume::state_files::{DamageAnswer, DeclaredFile, LossAnswer, expected};
 use harness::SOON;
 use harness::whole_cell::cell::{Cell, eventually, name_of};
 use harness::whole_cell::checks::{find_missing, settle};
@@ -19,6 +21,8 @@ use super::lab::SimulatedCell;
 
 /// The room that [`write_until_full`] leaves for writes, in large files.
 const FREE_FILES: std::ops::Range<u64> = 4..12;
+/// The time after which a running node knows that it has a new file.
+const LISTING_TIME: Duration = Duration::from_secs(6);
 
 fn settle_with_reserve(cell: &mut Cell, node: Node) -> StepResult {
     settle(cell)?;
@@ -147,9 +151,8 @@ fn is_dispensable(cell: &Cell, node: Node) -> bool {
     !others.is_empty() && find_missing(cell, &owed, &others, 1).is_none()
 }
 
-/// Flips a bit in a file of a stopped node. The node must mend the file, or say what is wrong.
-pub(super) fn flip_bit(cell: &mut Cell, step: &Step) -> StepResult {
-    let node = step.node(0);
+/// Settles the cell, and skips the step unless the other members can make up for the disk of `node`.
+fn require_dispensable(cell: &mut Cell, node: Node) -> StepResult {
     let has_one_copy = |place: &Place| matches!(place, Place::Local | Place::Restricted(_));
     let has_rare_content = cell
         .ledger
@@ -157,7 +160,13 @@ pub(super) fn flip_bit(cell: &mut Cell, step: &Step) -> StepResult {
         .any(|version| has_one_copy(&version.place));
     require(!cell.has_layout && !has_rare_content)?;
     settle(cell)?;
-    require(is_dispensable(cell, node))?;
+    require(is_dispensable(cell, node))
+}
+
+/// Flips a bit in a file of a stopped node. The node must mend the file, or say what is wrong.
+pub(super) fn flip_bit(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    require_dispensable(cell, node)?;
     cell.stop(node)?;
 
     let files = list_files(cell.state(node));
@@ -191,7 +200,85 @@ pub(super) fn flip_bit(cell: &mut Cell, step: &Step) -> StepResult {
         flip(path, bit);
         cell.start(node)?;
     }
+    recover_as_advised(cell, node, path)
+}
 
+/// Draws a file of a node. Each kind is as likely as any other, except that most draws leave the caches out.
+fn draw_file(cell: &mut Cell, node: Node) -> StepResult<(PathBuf, &'static DeclaredFile)> {
+    let state = cell.state(node).to_owned();
+    let takes_caches = cell.rng().u8(..3) == 0;
+    let mut kinds = BTreeMap::<_, Vec<_>>::new();
+    for path in list_files(&state) {
+        match DeclaredFile::find(path.strip_prefix(&state).expect("inside")) {
+            Some(file) if file.on_damage == DamageAnswer::Cache && !takes_caches => {}
+            Some(file) => kinds.entry(file.pattern).or_default().push((path, file)),
+            // A kill can leave the file that was to replace another.
+            None if path.extension().is_some_and(|extension| extension == "new") => {}
+            None => return violate("a state file is not declared", format!("{path:?}")),
+        }
+    }
+    let kinds = Vec::from_iter(kinds.into_values());
+    let files = &kinds[cell.rng().usize(..kinds.len())];
+    Ok(files[cell.rng().usize(..files.len())].clone())
+}
+
+/// Removes a file of a stopped or killed node. The node must give the answer that is declared for the loss.
+pub(super) fn remove_file(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let is_killed = step.word(1) == "kill";
+    require_dispensable(cell, node)?;
+    if is_killed {
+        std::thread::sleep(LISTING_TIME);
+        cell.kill(node);
+    } else {
+        cell.stop(node)?;
+    }
+
+    let (path, file) = draw_file(cell, node)?;
+    let name = path.display().to_string();
+    let permissions = path.metadata().expect("a file").permissions();
+    let bytes = fs::read(&path).expect("a file");
+    fs::remove_file(&path).expect("removed");
+    cell.simulation().note(node, &format!("removed {name}"));
+
+    let must_refuse = [LossAnswer::Refused, LossAnswer::EndsMembership].contains(&file.on_loss);
+    match cell.try_start(node, &[]) {
+        Ok(()) if must_refuse => return violate("a node starts without a file it needs", name),
+        Ok(()) => {}
+        Err(why) if !must_refuse || !why.contains(&name) => {
+            return violate("a lost file stops a start", format!("{name}: {why}"));
+        }
+        Err(why) if why.contains(expected::FILE_NAME) && cell.rng().bool() => {
+            fs::remove_file(cell.state(node).join(expected::FILE_NAME)).expect("removed");
+            cell.start(node)?;
+        }
+        Err(_) => {
+            // A refusal has changed nothing, so the restored file brings the node back.
+            fs::write(&path, bytes).expect("written");
+            fs::set_permissions(&path, permissions).expect("set");
+            cell.start(node)?;
+            return settle(cell);
+        }
+    }
+
+    let is_noted = match file.on_loss {
+        LossAnswer::Noted => !(is_killed && file.is_transient),
+        LossAnswer::CountsAsDamage => file.on_damage == DamageAnswer::Noted,
+        _ => false,
+    };
+    if is_noted && !cell.status(node).0["warnings"].to_string().contains(&name) {
+        return violate("a node does not name a lost file", name);
+    }
+    if file.on_damage == DamageAnswer::Cache {
+        // The node takes a state with another lock file for a copy. It owes all that it owed before.
+        cell.machine(node).was_restored |= file.pattern == "lock";
+        return settle(cell);
+    }
+    recover_as_advised(cell, node, &path)
+}
+
+/// Does what a running node advises after damage to the file at `path`, until a scrub finds nothing.
+fn recover_as_advised(cell: &mut Cell, node: Node, path: &Path) -> StepResult {
     lose_disk(cell, node, |_| false);
     cell.machine(node).was_restored = true;
     if cell.status(node).1.is_null() {

@@ -38,7 +38,7 @@ pub struct LocalHistory {
 }
 
 impl LocalHistory {
-    /// Reads the file of a repository. A missing or damaged file names nothing.
+    /// Reads the file of a repository. A missing or damaged file names nothing, so a volume mends it before a prune.
     #[must_use]
     pub fn load(repo: &Path) -> Self {
         FILE_FORMAT.read_or_default(&repo.join(FILE_NAME))

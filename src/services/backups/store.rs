@@ -21,6 +21,7 @@ use cellfs_model::record::removal::oid_list;
 use cellfs_volume::Volume;
 use cellfs_volume::large::content_dir;
 use cellfs_volume::recovery::backup_copy::{CopyTarget, copy_volume};
+use cellfs_volume::state_files::expected::{self, NodeActivity};
 use serde::{Deserialize, Serialize};
 
 use super::damage::hash_small_files;
@@ -253,6 +254,7 @@ impl BackupDir {
 
         record.checksum = hash_small_files(&dir.join("volumes"))?;
         fs::write(dir.join("volumes.txt"), record.to_text())?;
+        expected::renew(&dir, NodeActivity::Running)?;
         FILE_FORMAT.write(&dir.join(RECORD_FILE), record)?;
         rustix::fs::syncfs(File::open(&dir)?).map_err(io::Error::from)?;
         fs::rename(dir, self.path_of(&record.name))?;

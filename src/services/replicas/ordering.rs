@@ -25,7 +25,7 @@ use self::commits::CommitCourier;
 use self::config::OrderingConfig;
 use self::group::VoterGroup;
 use self::keeper::LeaseKeeper;
-pub use self::log_file::distrust_log;
+pub use self::log_file::{distrust_log, replace_lost_log};
 pub use self::wire::ListedPathLock;
 use crate::blocking::Blocking;
 use crate::members::MemberService;

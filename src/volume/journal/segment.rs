@@ -1,7 +1,7 @@
 //! Parses a segment file into entries, and classifies the bytes after the last valid frame.
 //!
 //! The remainder is empty, zeros, a torn write from a crash, or corruption. Corruption is
-//! recognized by valid frames that follow.
+//! recognized by valid frames that follow, or by a last frame that differs from a valid one in one bit.
 //!
 //! Invariants: no input causes a panic, and only a frame with a valid checksum yields an entry.
 //! Pure functions; no threads.
@@ -83,10 +83,40 @@ pub(super) fn read(bytes: &[u8]) -> JournalSegment {
     if let Some(last_written) = rest.iter().rposition(|byte| *byte != 0) {
         segment.rest = match entries_after_damage(rest) {
             Some(entries) => SegmentRemainder::Damaged(entries),
+            None if has_one_wrong_bit(rest) => SegmentRemainder::Damaged(Vec::new()),
             None => SegmentRemainder::Torn(last_written as u64 + 1),
         };
     }
     segment
+}
+
+/// Returns whether one flipped bit would make the first frame valid. A torn write lacks more than that.
+fn has_one_wrong_bit(bytes: &[u8]) -> bool {
+    const POLYNOMIAL: u32 = 0xedb8_8320;
+    let ([len, crc, ..], _) = bytes.as_chunks::<4>() else {
+        return false;
+    };
+    let len = u32::from_le_bytes(*len);
+    let crc = u32::from_le_bytes(*crc);
+    let compare = |len: u32| {
+        let payload = bytes[8..].get(..len as usize)?;
+        let is_sought = (1..=SOUGHT_BYTES_MAX).contains(&len);
+        is_sought.then(|| crc32fast::hash(payload) ^ crc)
+    };
+    if (0..32).any(|bit| compare(len ^ (1 << bit)) == Some(0)) {
+        return true;
+    }
+
+    // A wrong bit changes the checksum by a value that depends only on the bit's distance from the end. The first 32
+    // values are those of the checksum's own bits.
+    let Some(difference) = compare(len) else {
+        return false;
+    };
+    let advance = |value: &u32| Some((value >> 1) ^ ((value & 1) * POLYNOMIAL));
+    let values = std::iter::successors(Some(1_u32 << 31), advance);
+    values
+        .take(32 + 8 * len as usize)
+        .any(|value| value == difference)
 }
 
 /// Searches for valid entries after invalid bytes. Returns `None` if no entry follows, and a

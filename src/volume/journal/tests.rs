@@ -239,6 +239,32 @@ proptest! {
 }
 
 #[test]
+fn a_wrong_bit_in_the_last_entry_is_damage_and_a_cut_is_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let (journal, _) = Journal::open(dir.path()).unwrap();
+    for n in [8, 18] {
+        journal.append(&entry(n)).unwrap();
+    }
+    drop(journal);
+    let (name, whole) = logs(dir.path()).pop_first().unwrap();
+    let ends = ends(&whole);
+    let read = |bytes: &[u8]| {
+        fs::write(dir.path().join(&name), bytes).unwrap();
+        let found = Journal::read(dir.path()).unwrap();
+        assert_eq!(found.entries, [(1, entry(8))]);
+        found.damage
+    };
+    for at in ends[0]..ends[1] {
+        assert!(read(&whole[..at]).is_none(), "cut at {at}");
+        for bit in 0..8 {
+            let mut damaged = whole[..ends[1]].to_vec();
+            damaged[at] ^= 1 << bit;
+            assert!(read(&damaged).is_some(), "bit {bit} of byte {at}");
+        }
+    }
+}
+
+#[test]
 fn every_kind_of_entry_is_read_back() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = Journal::open(dir.path()).unwrap();

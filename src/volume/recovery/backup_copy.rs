@@ -15,27 +15,25 @@ use cellfs_base::io_error::if_present;
 use cellfs_storage::git::prune;
 
 use crate::history::writer::CommitWriter;
+use crate::state_files::{DeclaredFile, STATE_FILES};
 use crate::{Volume, VolumeResult};
 
-/// The parts of a volume's directory that a copy has. The journal comes first, because it relies on the packs.
-const COPIED: [&str; 8] = [
-    "journal",
-    "git",
-    "lfs",
-    "pruned",
-    "erased",
-    "void-purges",
-    "former-heads",
-    "lifetimes",
-];
-/// The names below those that hold only caches, unfinished work or damaged data.
-const SKIPPED: [&str; 5] = [
-    "git/incoming",
-    "git/unfinished",
-    "git/derived",
-    "journal/damaged",
-    "lfs/incoming",
-];
+/// Lists the names in a volume's directory that a copy has, in the order of their declarations. The large content is
+/// left out, because it may be on another disk.
+fn list_copied_names() -> Vec<&'static str> {
+    let mut names = Vec::new();
+    for file in STATE_FILES {
+        if file.is_backed_up
+            && !file.follows_content
+            && let Some(pattern) = file.pattern_in_volume()
+            && let Some(name) = pattern.split('/').next()
+            && !names.contains(&name)
+        {
+            names.push(name);
+        }
+    }
+    names
+}
 
 /// Where a copy goes.
 #[derive(Clone, Debug)]
@@ -67,7 +65,8 @@ impl CopyTarget {
     fn copy_tree(&self, volume_dir: &Path, path: &Path) -> io::Result<()> {
         let from = volume_dir.join(path);
         let to = self.dir.join(path);
-        if SKIPPED.iter().any(|skipped| path == Path::new(skipped)) {
+        let declared = DeclaredFile::find(&Path::new("volumes/any").join(path));
+        if declared.is_some_and(|file| !file.is_backed_up) {
             return Ok(());
         }
 
@@ -104,7 +103,7 @@ pub fn copy_volume(volume: &Volume, target: &CopyTarget) -> VolumeResult<Vec<Oid
     let heads = volume.run_on_worker(move |worker| -> VolumeResult<Vec<Oid>> {
         worker.commit_all()?;
         worker.flush_held()?;
-        for name in COPIED {
+        for name in list_copied_names() {
             owned.copy_tree(worker.volume.dir(), Path::new(name))?;
         }
         Ok(worker.volume.view().head_ids())

@@ -76,6 +76,7 @@ impl HistoryRemover {
         if removals.points.is_empty() {
             return Ok(LocalHistoryPlan::default());
         }
+        self.mend_local_history(removals)?;
         // This store follows parents across the cut, as far as the parents are on the disk.
         let objs = &StoredHistory(&self.repo);
         let before = self.local_history();

@@ -83,6 +83,7 @@ impl HistoryRemover {
     /// Returns whether the repository has objects that a cut or purge removes.
     pub(super) fn needs_prune(&self, used: impl Fn() -> Vec<UsedContent>) -> VolumeResult<bool> {
         let removals = self.removals()?;
+        self.mend_local_history(&removals)?;
         let is_new = {
             let done = lock(&self.progress);
             removals.notes().any(|note| !done.pruned.contains(&note.to))

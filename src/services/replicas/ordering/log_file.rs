@@ -1,16 +1,16 @@
 //! The file of a voter's log: a version byte, the file's own time of creation, then records with a length and two
 //! checksums. No program can set a file's time of creation, so a mismatch shows that the file is a copy.
 //!
-//! Invariant: a record is durable before the next record is written, so only the last record can be torn. Any other
-//! damage is an error: a voter that forgets a vote or an entry could undo an accepted commit. Threads: one at a time,
-//! which may block.
+//! Invariant: a record is durable before the next record is written, so only the last record can be torn. If that
+//! record is damaged instead, the file counts as a copy. Any other damage is an error: a voter that forgets a vote or an
+//! entry could undo an accepted commit. Threads: one at a time, which may block.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use cellfs_base::{durable, format};
+use cellfs_base::{crc, durable, format};
 
 const HEADER_BYTES: usize = 12;
 
@@ -65,12 +65,28 @@ pub fn distrust_log(path: &Path) -> io::Result<()> {
     file.sync_data()
 }
 
-impl LogFile {
-    /// Creates an empty file in place of a lost one. The new file counts as a copy.
-    pub(super) fn replace_lost(path: &Path) -> io::Result<()> {
-        durable::replace(path, &[&[format::ORDERING][..], &NEVER].concat(), 0o600)
+/// Creates an empty log in place of one that is lost, or has lost its snapshot. The new file counts as a copy.
+///
+/// # Errors
+/// Fails on I/O errors.
+pub fn replace_lost_log(path: &Path) -> io::Result<()> {
+    if let Some(dir) = path.parent() {
+        durable::create_dirs_with_mode(dir, 0o700)?;
     }
+    durable::replace(path, &[&[format::ORDERING][..], &NEVER].concat(), 0o600)
+}
 
+/// Returns whether a crash can explain the invalid bytes that end the file from `offset` on.
+fn is_torn(offset: usize, end: &[u8]) -> bool {
+    let Some((header, record)) = end.split_first_chunk::<HEADER_BYTES>() else {
+        return true;
+    };
+    let len = u32::from_le_bytes(header.as_chunks().0[0]);
+    let is_cut_short = crc::verify_record(header).is_some() && record.len() < len as usize;
+    is_cut_short || crc::may_be_torn(offset as u64, end)
+}
+
+impl LogFile {
     /// Opens or creates the file, and returns its records.
     pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<Vec<u8>>)> {
         if !path.try_exists()? {
@@ -97,7 +113,13 @@ impl LogFile {
         }
 
         let created = creation_time(path)?;
-        let original = Some(*noted).filter(|birth| ![UNKNOWN, created].contains(birth));
+        let mut original = Some(*noted).filter(|birth| ![UNKNOWN, created].contains(birth));
+        if !is_torn(bytes.len() - rest.len(), rest) {
+            tracing::error!(path = %path.display(), "the last record of a voter's log is damaged");
+            // The mark must be durable before the record goes.
+            distrust_log(path)?;
+            original = Some(NEVER);
+        }
         let file = OpenOptions::new().append(true).open(path)?;
         file.set_len((bytes.len() - rest.len()) as u64)?;
         // After a failed sync of an earlier run, the records may be in the page cache alone.
@@ -176,6 +198,24 @@ mod tests {
             assert!(open(&damaged).is_err(), "byte {at}");
         }
         assert!(open(&[]).is_err());
+    }
+
+    #[test]
+    fn a_damaged_last_record_makes_a_copy_and_a_torn_one_does_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let start = [&[format::ORDERING][..], &UNKNOWN].concat();
+        let whole = [start.clone(), frame(b"a vote").unwrap()].concat();
+        let is_copy = |bytes: &[u8]| {
+            std::fs::write(&path, bytes).unwrap();
+            LogFile::open(&path).unwrap().0.is_copy()
+        };
+        for at in start.len()..whole.len() {
+            assert!(!is_copy(&whole[..at]), "cut at {at}");
+            let mut damaged = whole.clone();
+            damaged[at] ^= 4;
+            assert!(is_copy(&damaged), "byte {at}");
+        }
     }
 
     #[test]

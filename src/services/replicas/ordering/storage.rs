@@ -25,7 +25,7 @@ use openraft::{
 use serde::{Deserialize, Serialize};
 
 use super::config::VoterSets;
-use super::log_file::LogFile;
+use super::log_file::{LogFile, replace_lost_log};
 use super::wire::{LogTypes, VoterId};
 
 const SNAPSHOT_FORMAT: StateFormat = StateFormat::new(format::ORDERING);
@@ -410,7 +410,7 @@ pub(super) fn open(dir: &Path) -> io::Result<(VoterLog, VoterRegisters)> {
     let path = dir.join("snapshot");
     // A snapshot shows that this voter had a log, whose votes and entries are now forgotten.
     if path.try_exists()? && !log_path.try_exists()? {
-        LogFile::replace_lost(&log_path)?;
+        replace_lost_log(&log_path)?;
     }
     let (file, records) = LogFile::open(&log_path)?;
     let mut content = LogContent::default();

@@ -22,15 +22,9 @@ impl BareRepo {
     /// Fails if the packs cannot be read, or the file cannot be written.
     pub fn complete_shallow_file(&self) -> io::Result<()> {
         let mut shallow = HashSet::new();
-        for path in list_indexes(&self.path)? {
-            // A damaged pack can hide a parent, and the next prune would then cut the history there.
-            if is_damaged(&path, &mut |_| ())? {
-                return Err(io::Error::other("a pack is damaged too"));
-            }
-            for id in open_index(&path)?.iter().map(|entry| entry.oid) {
-                if self.lacks_parent(&id).map_err(io::Error::other)? {
-                    shallow.insert(id);
-                }
+        for id in self.list_packed_commits()? {
+            if self.lacks_parent(&id).map_err(io::Error::other)? {
+                shallow.insert(id);
             }
         }
         self.edit_shallow(|all| {
@@ -40,14 +34,35 @@ impl BareRepo {
         write_shallow(&self.path, &shallow)
     }
 
-    fn lacks_parent(&self, id: &Oid) -> Result<bool, ObjectError> {
+    /// Lists every commit in the packs, whether or not a head reaches it. Reads all packs.
+    ///
+    /// # Errors
+    /// Fails if a pack cannot be read, or is damaged.
+    pub fn list_packed_commits(&self) -> io::Result<HashSet<Oid>> {
+        let mut commits = HashSet::new();
+        for path in list_indexes(&self.path)? {
+            // A damaged pack can hide a commit, and the next prune would then cut the history there.
+            if is_damaged(&path, &mut |_| ())? {
+                return Err(io::Error::other("a pack is damaged too"));
+            }
+            for id in open_index(&path)?.iter().map(|entry| entry.oid) {
+                if self.is_packed_commit(&id).map_err(io::Error::other)? {
+                    commits.insert(id);
+                }
+            }
+        }
+        Ok(commits)
+    }
+
+    fn is_packed_commit(&self, id: &Oid) -> Result<bool, ObjectError> {
         let header = self.search_packs(|packs| {
             let header = gix_odb::Header::try_header(packs, id);
             header.map_err(|error| ObjectError::store("reading a header", error))
         })?;
-        if !header.is_some_and(|header| header.kind().is_commit()) {
-            return Ok(false);
-        }
+        Ok(header.is_some_and(|header| header.kind().is_commit()))
+    }
+
+    fn lacks_parent(&self, id: &Oid) -> Result<bool, ObjectError> {
         for parent in parse_commit(id, &self.get(id, ObjectKind::Commit)?)?.parents {
             if !self.has(&parent)? {
                 return Ok(true);
