@@ -1,6 +1,7 @@
 //! `leave`, `drain`, `forget`, `sync`, `restore` and the health check overlook no kind of content.
 
 mod second_copies;
+mod whole_versions;
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};

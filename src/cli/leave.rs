@@ -96,6 +96,14 @@ pub(super) fn print_losses(state: &StateArgs, node: Option<String>) -> CommandRe
     if report.more > 0 {
         print_note(format!("  and {} more", report.more));
     }
+    if !report.restore_commands.is_empty() {
+        print_note(
+            "Unless the lost content turns up, go back to the last whole versions on a remaining member:",
+        );
+    }
+    for command in &report.restore_commands {
+        print_note(format!("  {command}"));
+    }
     if !report.left_with_one_copy.is_empty() {
         let name = &report.name;
         print_note(format!(

@@ -23,6 +23,7 @@ pub(crate) mod survivors;
 pub(crate) mod take;
 #[cfg(test)]
 mod tests;
+mod whole_versions;
 pub(crate) mod wire;
 
 use std::sync::Arc;

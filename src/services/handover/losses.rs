@@ -18,10 +18,11 @@ use cellfs_volume::Volume;
 use super::holdings::{self, HoldingCheck, HoldingFinder};
 use super::reports::LossReport;
 use super::survivors::{FileSelection, SurvivorFinder};
+use super::whole_versions::WholeVersionSearch;
 use super::wire::{ContentName, LossesRequest};
 use crate::blocking::Blocking;
 use crate::inventory::InventoryItem;
-use crate::inventory::kinds::CopyHolding;
+use crate::inventory::kinds::{ContentKind, CopyHolding};
 use crate::levels::counting::ReplicaState;
 use crate::levels::wire::{ReplicaClaim, ReplicaItem};
 use crate::members::MemberService;
@@ -197,6 +198,7 @@ impl LossFinder {
             };
             found.lost.into_iter().for_each(|line| report.add(|| line));
             report.more = report.more.saturating_add(found.more);
+            report.restore_commands.extend(found.restore_commands);
         }
     }
 
@@ -278,6 +280,7 @@ impl LossFinder {
                 .zip(answers)
                 .filter(|(_, answers)| !holdings::is_held(answers));
             let lost: Vec<InventoryItem> = lost.map(|(item, _)| item).collect();
+            let others = others.clone();
             let describe = move |this: &Arc<Self>| {
                 if let Some(line) = this
                     .survivors
@@ -286,7 +289,19 @@ impl LossFinder {
                 {
                     report.add(|| line);
                 }
-                for item in this.with_equal_files(&volume, lost) {
+                let lost = this.with_equal_files(&volume, lost);
+                // The health check only counts what a departure would lose.
+                if commits_writes {
+                    let search = WholeVersionSearch {
+                        volume: &volume,
+                        history: &this.volumes.history(&volume),
+                        holdings: &this.holdings,
+                        others: &others,
+                        counts_own_copies: !is_own,
+                    };
+                    this.add_remedies(&search, &lost, &mut report);
+                }
+                for item in lost {
                     report.add(|| item.describe(&volume));
                 }
                 report
@@ -297,6 +312,52 @@ impl LossFinder {
             report = self.blocking(describe).await?;
         }
         Ok(report)
+    }
+
+    /// Says how the current files among the `lost` content become readable again, as far as the report has room to name
+    /// those files. Blocking.
+    fn add_remedies(
+        &self,
+        search: &WholeVersionSearch<'_>,
+        lost: &[InventoryItem],
+        report: &mut LossReport,
+    ) {
+        let current = lost.iter().filter(|item| item.kind == ContentKind::File);
+        let files = current.filter_map(|item| Some(item.file?.0));
+        let room = LossReport::LINES_MAX.saturating_sub(report.lost.len());
+        let name = self.volumes.name_of(search.volume.name());
+        let versions = match search.run(&Vec::from_iter(files.take(room))) {
+            Ok(versions) => versions,
+            Err(error) => {
+                return report.doubts.push(format!(
+                    "volume {name}: cannot look for whole versions of the lost files: {}; `cellfs log FILE` lists the versions",
+                    error.what
+                ));
+            }
+        };
+
+        let mut hopeless = Vec::new();
+        for (path, commit) in versions {
+            let path = if path.is_root() {
+                ".".to_owned()
+            } else {
+                path.for_shell()
+            };
+            match commit {
+                Some(commit) => report.restore_commands.push(format!(
+                    "cellfs restore {path} --at {:.12} --volume {name}",
+                    commit.to_string()
+                )),
+                None => hopeless.push(path),
+            }
+        }
+        if !hopeless.is_empty() {
+            report.doubts.push(format!(
+                "volume {name}: no earlier whole version was found of {}. Delete or replace the lost files there, or \
+                 every export of the volume fails for them",
+                hopeless.join(", ")
+            ));
+        }
     }
 
     /// Adds an item for each further file of the folder that has the content of an item. Blocking.

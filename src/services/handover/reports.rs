@@ -35,11 +35,14 @@ pub struct LossReport {
     /// The content that only one of the remaining reachable members keeps, in a line each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_with_one_copy: Vec<String>,
+    /// The commands that take the files with lost content back to their last whole versions.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub restore_commands: Vec<String>,
 }
 
 impl LossReport {
     /// The most lines in a report. Even with the longest paths, the lines fit one response.
-    const LINES_MAX: usize = 100;
+    pub(super) const LINES_MAX: usize = 100;
 
     /// Adds a line. If the report is full, only counts the line.
     pub fn add(&mut self, line: impl FnOnce() -> String) {
