@@ -53,6 +53,8 @@ struct LineModel {
     carried: BTreeSet<String>,
     /// Lines that a purge may remove, because they were at its path.
     exposed: BTreeSet<String>,
+    /// Those of the exposed lines that began a file. Only a purge that lists such a line removes it.
+    first_versions: BTreeSet<String>,
     purged: BTreeSet<String>,
 }
 
@@ -121,7 +123,7 @@ impl RemovalRun {
         }
     }
 
-    /// Records a new line. A purge that the node does not know yet may remove it.
+    /// Records a new line. A purge that the node does not know yet may remove it, unless it begins a file.
     fn add_line(&mut self, node: usize, path: &str) {
         let line = self.new_line();
         let removals = self.cell.nodes[node].removals().expect("removals");
@@ -131,10 +133,14 @@ impl RemovalRun {
                 .iter()
                 .any(|purge| purge.0.stamp.dot() == *dot)
         };
+        let begins_file = !self.cell.folder_files(node).contains_key(path);
         if path.starts_with(SECRET) {
             self.lines.exposed.insert(line.clone());
+            self.lines
+                .first_versions
+                .extend(begins_file.then(|| line.clone()));
         }
-        if !path.starts_with(SECRET) || self.purges.iter().all(is_known) {
+        if !path.starts_with(SECRET) || begins_file || self.purges.iter().all(is_known) {
             self.lines.required.insert(line);
         }
     }
@@ -242,7 +248,8 @@ impl RemovalRun {
         assert_eq!(self.cell.folder_files(node).get(SECRET), None);
         self.purges
             .push(volume.removals().expect("removals").purges[0].0.stamp.dot());
-        self.lines.required = &self.lines.required - &self.lines.exposed;
+        let edits = &self.lines.exposed - &self.lines.first_versions;
+        self.lines.required = &self.lines.required - &(&edits | &purged);
         self.lines.purged.extend(purged);
     }
 

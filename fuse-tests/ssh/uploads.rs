@@ -234,8 +234,28 @@ two = Session()
 soon(lambda: two.size("/cell/log.exe") is None)
 assert shown("log.exe") is None
 cellfs("volume", "purge", os.environ["FOLDER"] + "/secret", "--yes")
-assert os.listdir(os.environ["CELLFS_STATE"] + "/volumes/cell/uploads") == [] and two.size("/cell/secret") is None"#;
+assert os.listdir(os.environ["CELLFS_STATE"] + "/volumes/cell/uploads") == [] and two.size("/cell/secret") is None
+
+# The purge has not listed an upload under a new name, which stays and holds the purge.
+os.mkdir(os.environ["FOLDER"] + "/scans")
+with open(os.environ["FOLDER"] + "/scans/passport", "w") as passport:
+    passport.write("passport")
+thesis = two.open("/cell/scans/thesis", WRITE | CREATE | TRUNCATE)
+assert two.write(thesis, 0, b"thesis") == OK
+cellfs("volume", "purge", os.environ["FOLDER"] + "/scans", "--yes")
+assert two.close(thesis) == OK and shown("scans/thesis") == b"thesis" and shown("scans/passport") is None"#;
     run_python(&client, &node, script);
+    let is_held = || node.cli(&["volume", "purge"]).contains("held");
+    assert!(is_held());
+    node.cli(&[
+        "volume",
+        "purge",
+        "scans/thesis",
+        "--volume",
+        "cell",
+        "--yes",
+    ]);
+    assert!(!is_held());
 }
 
 #[needs::fuse]

@@ -281,3 +281,56 @@ fn content_goes_when_each_node_wrote_it_to_the_path_that_the_other_purges() {
     assert_eq!(named(&cell), ["", "key readme"]);
     assert_eq!(copies(&cell, "twin\n"), 0);
 }
+
+#[test]
+fn new_documents_in_a_purged_directory_stay_until_the_next_purge() {
+    let mut cell = cell_with_key();
+    for (path, text) in [("d/passport", "passport\n"), ("d/scan", "first scan\n")] {
+        cell.write(0, path, Some(text));
+    }
+    cell.write(0, "d/scan", None);
+    cell.spread(0);
+    purge(&cell, 0, "d", None);
+    cell.write(1, "d/passport", Some("passport, edited\n"));
+    cell.write(1, "d/thesis", Some("draft\n"));
+    cell.write(1, "d/thesis", Some("thesis\n"));
+    // The purge has listed an earlier file of this name.
+    cell.write(1, "d/scan", Some("second scan\n"));
+    reunite(&cell);
+    cell.restart();
+    prune(&cell);
+
+    let mut files = cell.folder_files(0);
+    assert_eq!(cell.commit_files(cell.read_default(0)), files);
+    files.retain(|path, _| path.starts_with("d/"));
+    let expected = [("d/scan", "second scan\n"), ("d/thesis", "thesis\n")];
+    assert_eq!(files, texts(&expected));
+    let counts = ["passport, edited\n", "first scan\n", "draft\n"].map(|text| copies(&cell, text));
+    assert_eq!(counts, [0, 0, 2]);
+    assert_eq!(named(&cell), ["d/scan d/thesis", "d/passport"]);
+
+    purge(&cell, 0, "d/thesis", None);
+    reunite(&cell);
+    assert_eq!(
+        ["draft\n", "thesis\n"].map(|text| copies(&cell, text)),
+        [0; 2]
+    );
+    assert_eq!(named(&cell)[0], "d/scan");
+}
+
+#[test]
+fn new_document_keeps_content_that_a_second_purge_takes_from_a_listed_file() {
+    let cell = cell_with_key();
+    cell.write(0, "d/passport", Some("passport\n"));
+    cell.spread(0);
+    purge(&cell, 0, "d", None);
+    purge(&cell, 0, "readme", None);
+    cell.write(1, "d/new", Some("new\n"));
+    cell.write(1, "readme", Some("new\n"));
+    reunite(&cell);
+    assert_eq!(
+        cell.folder_files(0),
+        texts(&[("d/new", "new\n"), ("key", SECRET)])
+    );
+    assert_eq!(named(&cell), ["d/new", "readme"]);
+}

@@ -1,5 +1,6 @@
 //! The command `cellfs volume purge`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use cellfs_base::path::VolumePath;
@@ -18,6 +19,9 @@ use super::output::{
     sanitize, short_id,
 };
 use super::volume_paths::resolve_target;
+
+/// The most files for which a hold prints a command of their own.
+const COMMANDS_MAX: usize = 10;
 
 #[derive(Debug, Args)]
 pub(super) struct PurgeArgs {
@@ -101,7 +105,7 @@ pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
     Ok(())
 }
 
-/// Warns that the purge of a whole path also takes what is written there by a node that has not heard of it.
+/// Warns that the purge of a whole path also takes the changes that a node makes to the listed files before it hears.
 fn warn_of_replacements(report: &PurgeReport, path: Option<&VolumePath>) {
     let purges = report
         .purges
@@ -118,9 +122,10 @@ fn warn_of_replacements(report: &PurgeReport, path: Option<&VolumePath>) {
     );
     if !away.is_empty() {
         print_note(format!(
-            "Warning: the purge also removes what is written at {} on {} before the purge arrives there.",
-            purge.path,
-            format_names(away.iter().map(|node| &node.name))
+            "Warning: the purge also removes what is written into the listed files on {} before the purge arrives there. \
+             Release 0.3.0 and earlier remove new files at {} too, so upgrade such a node before it connects.",
+            format_names(away.iter().map(|node| &node.name)),
+            purge.path
         ));
     }
 }
@@ -239,9 +244,16 @@ fn print_unlisted(volume: &str, purge: &ListedPurge) -> CommandResult<()> {
             .iter()
             .filter(|version| version.state == UnlistedVersionState::Held)
     };
-    if held().any(|version| version.path.is_some()) {
+    let files = BTreeSet::from_iter(held().filter_map(|version| version.path.as_ref()));
+    for file in files.iter().take(COMMANDS_MAX) {
+        let file = sanitize(&file.for_shell());
         print_line(format!(
-            "To remove what stays, edit or delete those files and run: \
+            "To remove {file} with all its versions: cellfs volume purge {file} --volume {volume}"
+        ))?;
+    }
+    if !files.is_empty() {
+        print_line(format!(
+            "To remove only the versions that stay, edit or delete those files and run: \
              cellfs volume purge {path} --before 0s --volume {volume}"
         ))?;
     }

@@ -69,6 +69,52 @@ fn later_version_holds_a_purge_until_it_is_accepted_or_removed() {
     assert_purged(&b);
 }
 
+#[needs::fuse]
+#[test]
+fn new_document_holds_a_purge_until_a_printed_command_decides() {
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    commit(&a, ".gitattributes", ATTRIBUTES);
+    fs::create_dir(a.at("scans")).expect("made");
+    commit(&a, "scans/passport", SECRET);
+    wait_converged(&[&a, &b], "cell", SOON);
+    let b = b.stop();
+    purge(&a, &["scans", "--yes"]);
+    let a = a.stop();
+
+    let b = b.start();
+    let thesis = fresh_noise(50_000);
+    commit(&b, "scans/passport", format!("{SECRET} edited"));
+    commit(&b, "scans/thesis.bin", &thesis);
+    commit(&b, "scans/visa", format!("visa {SECRET}"));
+    let a = a.start();
+    wait_for_state(&a, "held");
+    assert!(!a.at("scans/passport").exists());
+    let warnings = a.status().warnings.concat();
+    assert!(
+        warnings.contains("scans/thesis.bin and scans/visa"),
+        "{warnings}"
+    );
+
+    let said = a.cli(&["purge"]);
+    let run_printed = |start: &str| {
+        let line = said.lines().find(|line| line.starts_with(start));
+        let (_, command) = line
+            .and_then(|line| line.split_once(": cellfs "))
+            .expect(&said);
+        a.cli(&Vec::from_iter(command.split(' ').chain(["--yes"])));
+    };
+    run_printed("To remove scans/visa");
+    assert!(a.cli(&["purge"]).contains("held"));
+    run_printed("To keep what stays");
+    wait_for_state(&a, "done");
+    assert!(!a.status().warnings.concat().contains("purge"));
+    for node in [&a, &b] {
+        assert!(fs::read(node.at("scans/thesis.bin")).expect("read") == thesis);
+        assert_purged(node);
+    }
+}
+
 #[slow]
 #[needs::fuse]
 #[test]

@@ -20,6 +20,7 @@ use crate::limits::LimitsStatus;
 use crate::members::state_keys::{VERSION_KEY, gossiped_disk};
 use crate::replication::reports::{PeerState, PeerStatus};
 use crate::replication::traffic::PAUSE_WARNING;
+use crate::retention::purge::holds::describe_held_purges;
 use crate::volumes::admission::describe_admission;
 use crate::volumes::content_disk::ContentDisk;
 
@@ -243,6 +244,8 @@ impl HealthService {
             warnings.extend(self.ordering.list_warnings(&volume));
             warnings.extend(describe_holds(&volume));
             warnings.extend(describe_unsearched_dirs(&volume));
+            let name = self.volumes.name_of(volume.name());
+            warnings.extend(describe_held_purges(&volume, &name));
             volumes.push(self.volume_status(&volume, &mut warnings));
         }
         NodeStatus {

@@ -5,11 +5,13 @@
 use std::time::Instant;
 
 use cellfs_base::precondition::RequestConditions;
+use cellfs_base::tasks;
 use cellfs_model::history::upload_marks::UPLOAD_MARK_XATTR;
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, PathStatus, WriteAttributes};
 
 use super::draft::{DraftFile, DraftKind};
 use super::shared_file::{OpenDraft, PublishedFile, SharedFileTurn};
+use super::upkeep::DraftPurge;
 use super::{OpenFileFacts, UploadError, UploadResult};
 use crate::files::{FilesCall, FilesError, PathContents, ReadTarget, ReceivedBody, WriteOperation};
 
@@ -131,8 +133,14 @@ impl SharedFileTurn<'_> {
             return Ok(());
         }
         self.follow_settled_directory().await?;
-        if self.service.find_purge(&self.file).is_some() {
-            return Err(UploadError::Purged);
+        match self.service.find_purge(&self.file) {
+            Some(DraftPurge::Removes(_)) => return Err(UploadError::Purged),
+            // The commit of the draft has seen the purge, and would pass for a deliberate write.
+            Some(DraftPurge::Spares(volume, findings)) => {
+                let noted = tasks::spawn_blocking(move || volume.commit_findings(findings));
+                noted.await.map_err(std::io::Error::other)??;
+            }
+            None => {}
         }
 
         let began = Instant::now();

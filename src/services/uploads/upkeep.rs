@@ -2,6 +2,7 @@
 //!
 //! Invariant: the version that an upload replaces has its mark before the upload's bytes expire.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,8 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
 use cellfs_base::{clock, tasks};
 use cellfs_model::record::removal::HistoryRemovals;
+use cellfs_model::record::removal::findings::{UnlistedFate, UnlistedVersion};
+use cellfs_storage::git::objects::{ObjectKind, id_of};
 use cellfs_volume::Volume;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -50,7 +53,15 @@ pub struct UploadStatus {
     pub expires: i64,
 }
 
-/// Lists the purges that remove a draft at `path`, unless they came before the draft.
+/// What the purges since the beginning of a draft mean for that draft.
+pub(super) enum DraftPurge {
+    /// The draft would be a version of a file that this purge has listed, and goes.
+    Removes(Oid),
+    /// The draft is a new document, which stays. It holds the purges once the volume has these findings.
+    Spares(Arc<Volume>, BTreeSet<UnlistedVersion>),
+}
+
+/// Lists the purges that concern a draft at `path`, unless they came before the draft.
 pub(super) fn list_covering_purges(
     removals: &HistoryRemovals,
     path: &VolumePath,
@@ -262,23 +273,55 @@ impl UploadService {
         }
     }
 
-    /// Returns a purge that has covered the path of a draft since the draft began.
-    pub(super) fn find_purge(&self, file: &SharedFile) -> Option<Oid> {
+    /// Returns what is still to be done about the purges that have covered the path of a draft since the draft began.
+    pub(super) fn find_purge(&self, file: &SharedFile) -> Option<DraftPurge> {
         let place = file.summary().place.clone();
-        let removals = self.volumes.get(&place.volume)?.removals().ok()?;
+        let volume = self.volumes.get(&place.volume)?;
+        let removals = volume.removals().ok()?;
         let summary = file.summary();
-        let record = &summary.draft.as_ref()?.record;
-        let mut purges = list_covering_purges(&removals, &place.path, record.kind).into_iter();
-        purges.find(|note| !record.earlier_purges.contains(&note.to_string()))
+        let draft = summary.draft.as_ref()?;
+        let record = &draft.record;
+        let is_held = |note: Oid| {
+            let mut kept = removals.unlisted(UnlistedFate::Kept);
+            kept.any(|noted| {
+                noted.version.purge == note && noted.version.path == place.path.as_bytes()
+            })
+        };
+        let mut purges = list_covering_purges(&removals, &place.path, record.kind);
+        purges.retain(|note| !record.earlier_purges.contains(&note.to_string()) && !is_held(*note));
+        let latest = *purges.first()?;
+        if record.base.size > 0 {
+            return Some(DraftPurge::Removes(latest));
+        }
+
+        // A draft has no blob yet, so the empty one stands in.
+        let findings = purges.into_iter().map(|purge| UnlistedVersion {
+            purge,
+            path: place.path.as_bytes().to_vec(),
+            blob: id_of(ObjectKind::Blob, b""),
+            bytes: draft.facts.size,
+            fate: UnlistedFate::Kept,
+        });
+        Some(DraftPurge::Spares(volume, findings.collect()))
     }
 
-    /// Drops the purged drafts of a volume. Returns the purges whose drafts are busy just now. Blocking.
+    /// Drops the purged drafts of a volume, and lets the spared ones hold their purges. Returns the purges for which that
+    /// is not possible just now. Blocking.
     pub(crate) fn drop_purged(&self, volume: &Volume) -> Vec<Oid> {
         let mut pending = Vec::new();
         for file in self.list_files() {
             let is_in_volume = file.summary().place.volume == *volume.name();
-            let Some(note) = is_in_volume.then(|| self.find_purge(&file)).flatten() else {
-                continue;
+            let note = match is_in_volume.then(|| self.find_purge(&file)).flatten() {
+                None => continue,
+                Some(DraftPurge::Removes(note)) => note,
+                Some(DraftPurge::Spares(volume, findings)) => {
+                    let purges = Vec::from_iter(findings.iter().map(|finding| finding.purge));
+                    if let Err(error) = volume.commit_findings(findings) {
+                        tracing::warn!(%error, "cannot note that an upload holds a purge");
+                        pending.extend(purges);
+                    }
+                    continue;
+                }
             };
             let Ok(_turn) = file.turn.try_lock() else {
                 pending.push(note);

@@ -119,12 +119,12 @@ impl Volume {
         done
     }
 
-    /// Commits that a user has accepted versions which stay after a purge.
+    /// Commits findings about versions which stay after a purge, such as that a user has accepted them.
     ///
     /// # Errors
     /// Fails on an object store or journal error, without any effect.
-    pub fn commit_acceptance(&self, versions: BTreeSet<UnlistedVersion>) -> VolumeResult<()> {
-        self.run_on_worker(|worker| worker.volume.remover.commit_acceptance(worker, versions))?
+    pub fn commit_findings(&self, versions: BTreeSet<UnlistedVersion>) -> VolumeResult<()> {
+        self.run_on_worker(|worker| worker.volume.remover.commit_findings(worker, versions))?
     }
 
     /// Returns whether the repository has objects that a cut or purge removes.

@@ -6,6 +6,7 @@
 
 mod chunks;
 mod late;
+mod listed_files;
 pub(super) mod places;
 mod targets;
 pub(super) mod uncommitted;
@@ -265,8 +266,8 @@ impl HistoryRemover {
         Ok(true)
     }
 
-    /// Commits that a user has accepted versions which stay after a purge.
-    pub(super) fn commit_acceptance(
+    /// Commits findings about versions which stay after a purge, such as that a user has accepted them.
+    pub(super) fn commit_findings(
         &self,
         writer: &mut dyn RemovalWriter,
         versions: BTreeSet<UnlistedVersion>,

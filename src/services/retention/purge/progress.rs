@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::erase::{ObjectSearch, PurgeEraser};
+use super::holds::list_staying;
 use super::small_objects::PurgedObject;
 use super::wire::{KnownPurge, PurgeList, PurgesRequest, StoresRequest};
 use crate::backups::{self, BackupService};
@@ -149,9 +150,7 @@ impl PurgeTracker {
         small_objects: &[PurgedObject],
         purge: Oid,
     ) -> Vec<UnlistedContent> {
-        let versions = removals
-            .kept_versions()
-            .chain(removals.unlisted(UnlistedFate::Removed));
+        let versions = list_staying(removals).chain(removals.unlisted(UnlistedFate::Removed));
         let versions = versions.filter(|noted| noted.version.purge == purge);
         let mut all: Vec<_> = versions
             .map(|noted| UnlistedContent {
@@ -339,7 +338,7 @@ impl PurgeTracker {
             return Err(CommandError::failed(what).hint(hint));
         }
         let purges: BTreeSet<Oid> = versions.iter().map(|version| version.purge).collect();
-        volume.commit_acceptance(versions)?;
+        volume.commit_findings(versions)?;
         Ok(purges.into_iter().collect())
     }
 

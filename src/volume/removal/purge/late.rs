@@ -1,7 +1,7 @@
 //! Decides how a purge affects the commits that the purge's author did not have.
 //!
-//! Invariant: no path that the user has not seen loses content, except a path that a purge of the
-//! whole path names. The findings list every other version that is removed or stays.
+//! Invariant: no file that the user has not seen in the list loses content, except the versions that a cut hid from
+//! the list. The findings name every unlisted version that is removed or stays.
 //! Runs on the volume's thread.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -14,8 +14,9 @@ use cellfs_model::record::refs::RefValue;
 use cellfs_model::record::removal::findings::{PurgeFindings, UnlistedFate, UnlistedVersion};
 use cellfs_model::record::removal::{HistoryRemovals, PurgeOrder};
 use cellfs_storage::chunk::pointer::parse_pointer;
-use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 
+use super::listed_files::{ListedFiles, TracedHistory};
 use super::places::{PlacedBlob, added_by, find_other_names, is_within};
 use super::targets::{PurgeTargets, WholePath};
 use super::{ActivePurge, content_hash, has_content, records_with};
@@ -40,7 +41,7 @@ pub(in crate::removal) struct LateEffects {
 /// Which unlisted versions a purge may remove from the purged path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PurgeReach {
-    /// All versions.
+    /// The later versions of the listed files, and the versions that a cut hid from the list.
     WholePath,
     /// The versions before this time that the author once had, but that a cut hid from the list.
     Before(u64),
@@ -75,6 +76,47 @@ struct BlobPlaces {
     /// The paths among `cut` and `late` that are only other names of purged files.
     other_names: BTreeSet<VolumePath>,
     current: Vec<CurrentFile>,
+}
+
+/// The commits of a view, by what the heads with a purge know of them.
+struct CommitsByKnowledge {
+    /// The heads that have seen the purge.
+    informed: Vec<Oid>,
+    /// The commits that those heads have seen and cut off.
+    cut: HashSet<Oid>,
+    /// The commits with files that those heads have not seen, oldest first.
+    late: Vec<Oid>,
+}
+
+impl CommitsByKnowledge {
+    fn split(search: &PurgeSearch<'_>, informed: &[HeadInfo]) -> VolumeResult<Self> {
+        let view = search.view;
+        let objs = &*view.stage;
+        let seen = join_seen(informed.iter().map(|head| head.seen.as_slice()));
+        let heads = view.head_ids();
+        let shared = walk_records(objs, heads, |record| has_seen(&seen, record.stamp.dot()))?.ends;
+        let shared: Vec<Oid> = shared.iter().map(|record| record.id).collect();
+        let informed: Vec<Oid> = informed.iter().map(|head| head.id).collect();
+        let cache = GraphCache::default();
+        let cut = HashSet::from_iter(cache.over(objs).range(&shared, &informed)?);
+
+        // The records tell more about the merged files than the merge commit of the view.
+        let is_of_head = |id: &Oid| view.heads.iter().any(|head| head.content == Some(*id));
+        let merge = view.commit.filter(|id| !is_of_head(id));
+        let mut late = Vec::from_iter(search.commit_ids());
+        late.retain(|id| !cut.contains(id) && Some(*id) != merge);
+        Ok(Self {
+            informed,
+            cut,
+            late,
+        })
+    }
+
+    /// Lists the history of the informed heads.
+    fn list_known(&self, view: &View) -> VolumeResult<Vec<Oid>> {
+        let cache = GraphCache::default();
+        Ok(cache.over(&*view.stage).range(&self.informed, &[])?)
+    }
 }
 
 /// One purge, applied to one view.
@@ -112,7 +154,8 @@ impl HistoryRemover {
         for (note, order) in &open {
             if reach_of(removals, note, order) == PurgeReach::WholePath {
                 let path = VolumePath::new(&order.label)?;
-                whole_paths.push(WholePath::new(path, note.stamp.dot()));
+                let listed = self.follow_listed_files(view, removals, note, &path)?;
+                whole_paths.push(WholePath::new(path, note.stamp.dot(), listed));
             }
         }
 
@@ -134,7 +177,7 @@ impl HistoryRemover {
                 view,
                 roots,
                 reach: reach_of(removals, note, order),
-                targets: PurgeTargets::new(own_paths, whole_paths.clone()),
+                targets: PurgeTargets::new(note.stamp.dot(), own_paths, whole_paths.clone()),
                 active: ActivePurge {
                     informed: informed.cloned().collect(),
                     ..ActivePurge::of(order)
@@ -144,6 +187,43 @@ impl HistoryRemover {
             examination.run(removals, order)?;
         }
         Ok(effects)
+    }
+
+    /// Follows the files that the purge `note` of the whole path `target` has listed through the late commits. Returns
+    /// `None` if those commits have only listed content there.
+    fn follow_listed_files(
+        &self,
+        view: &View,
+        removals: &HistoryRemovals,
+        note: &RefValue,
+        target: &VolumePath,
+    ) -> VolumeResult<Option<ListedFiles>> {
+        let mut informed = Vec::from_iter(view.heads.iter().cloned());
+        informed.retain(|head| head.has_seen(note.stamp.dot()));
+        let notes = removals.with_extensions(note.to);
+        let mut listed = HashSet::new();
+        for (other, order) in &removals.purges {
+            if notes.contains(&other.to) {
+                listed.extend(order.blobs.iter().copied());
+            }
+        }
+
+        let search = PurgeSearch::new(self, view, &informed)?;
+        let found = search.versions_of(removals, target)?;
+        let mut wanted: HashSet<Oid> = found.0.into_keys().collect();
+        if wanted.is_subset(&listed) {
+            return Ok(None);
+        }
+
+        wanted.extend(listed.iter().copied());
+        wanted.insert(id_of(ObjectKind::Blob, b""));
+        let commits = CommitsByKnowledge::split(&search, &informed)?;
+        let trace = TracedHistory {
+            known: self.trace_blobs(view, commits.list_known(view)?, &listed)?,
+            cut: self.trace_blobs(view, commits.cut, &wanted)?,
+            late: self.trace_blobs(view, commits.late, &wanted)?,
+        };
+        Ok(Some(ListedFiles::follow(target, listed, &trace)))
     }
 
     /// Returns the versions that new purges of release 0.1.0 would take from other paths of `view`. Release 0.1.0 lists
@@ -276,25 +356,14 @@ impl LateExamination<'_> {
             }
         }
 
-        let cache = GraphCache::default();
-        let graph = cache.over(objs);
-        let heads = view.head_ids();
-        let shared = walk_records(objs, heads, |record| has_seen(&seen, record.stamp.dot()))?.ends;
-        let shared: Vec<Oid> = shared.iter().map(|record| record.id).collect();
-        let informed: Vec<Oid> = informed.iter().map(|head| head.id).collect();
-        let cut: HashSet<Oid> = graph.range(&shared, &informed)?.into_iter().collect();
-        // The records tell more about the merged files than the merge commit of the view.
-        let is_of_head = |id: &Oid| view.heads.iter().any(|head| head.content == Some(*id));
-        let merge = view.commit.filter(|id| !is_of_head(id));
-        let late = search.commit_ids();
-        let late = late.filter(|id| !cut.contains(id) && Some(*id) != merge);
-        let mut commits = remover.trace_blobs(view, late, wanted)?;
+        let all = CommitsByKnowledge::split(search, informed)?;
+        let mut commits = remover.trace_blobs(view, all.late.iter().copied(), wanted)?;
         let late = added_by(&commits);
         if late.is_empty() && !has_unlisted {
             return Ok(places);
         }
-        let known = remover.trace_blobs(view, graph.range(&informed, &[])?, wanted)?;
-        let cut = remover.trace_blobs(view, cut, wanted)?;
+        let known = remover.trace_blobs(view, all.list_known(view)?, wanted)?;
+        let cut = remover.trace_blobs(view, all.cut, wanted)?;
         let mut add =
             |all: BTreeSet<PlacedBlob>, field: fn(&mut BlobPlaces) -> &mut BTreeSet<VolumePath>| {
                 for (path, blob) in all {
@@ -390,8 +459,16 @@ impl LateExamination<'_> {
         let is_target = |path: &VolumePath| self.targets.contains(path, blob);
         let has_target = |paths: &BTreeSet<VolumePath>| paths.iter().any(is_target);
         let is_inherited = has_target(&places.cut) && places.current.is_empty();
+        // The content may have begun in a temporary file, which was then renamed to a listed one.
+        let mut paths = [&content.path]
+            .into_iter()
+            .chain(&places.late)
+            .chain(&places.cut);
+        let listed_path = paths.find(|path| self.targets.is_own(path) && is_target(path));
         match self.reach {
-            PurgeReach::WholePath => self.remove(blob, Some(&content.path), places),
+            PurgeReach::WholePath if listed_path.is_some() => {
+                self.remove(blob, listed_path, places)
+            }
             PurgeReach::Before(ms) if is_inherited && content.time_ms < ms => {
                 self.remove(blob, Some(&content.path), places)
             }
@@ -399,7 +476,8 @@ impl LateExamination<'_> {
             _ if is_inherited && !has_target(&places.late) => Ok(()),
             _ => {
                 let shown = places.current.iter().flat_map(|current| &current.paths);
-                let shown = shown.map(|[shown, _]| shown).find(|path| is_target(path));
+                let is_inside = |path: &&VolumePath| self.targets.is_own(path) || is_target(path);
+                let shown = shown.map(|[shown, _]| shown).find(is_inside);
                 self.report(shown.unwrap_or(&content.path), blob, UnlistedFate::Kept)
             }
         }
@@ -443,7 +521,7 @@ impl LateExamination<'_> {
         // A file stays at the purged path if the file was moved there, or has a hard link elsewhere.
         let stays = places.current.iter().any(|file| {
             let mut names = file.paths.iter().flatten();
-            names.any(|path| self.targets.is_own(path))
+            names.any(|path| self.targets.is_own(path) && self.targets.contains(path, blob))
                 && (file.is_settled || !self.paths_outside(file).is_empty())
         });
         let own = places.late.iter().filter(|path| !others.contains(path));

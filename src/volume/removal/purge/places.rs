@@ -26,21 +26,26 @@ pub(in crate::removal) type PlacedBlob = (VolumePath, Oid);
 pub(in crate::removal) struct BlobChanges {
     pub(in crate::removal) added: Vec<PlacedBlob>,
     /// The path has other content afterwards.
-    replaced: Vec<PlacedBlob>,
+    pub(super) replaced: Vec<PlacedBlob>,
     /// The path has no file afterwards.
-    deleted: Vec<PlacedBlob>,
+    pub(super) deleted: Vec<PlacedBlob>,
 }
 
-/// Returns whether a path is at or below `target`, or is a conflict copy or a log of `target`.
-pub(in crate::removal) fn is_within(path: &VolumePath, target: &VolumePath) -> bool {
+/// Returns the path of which `path` is a conflict copy, or else `path`.
+pub(super) fn strip_conflict_marks(path: &VolumePath) -> VolumePath {
     let original = |name: EntryName| {
         let plain = conflict::parse(&name).and_then(|(original, ..)| EntryName::new(original).ok());
         plain.unwrap_or(name)
     };
-    path.starts_with(target) || logs_of(target).contains(path) || {
-        let names: Vec<_> = path.names().into_iter().map(original).collect();
-        VolumePath::from_names(&names).starts_with(target)
-    }
+    let names: Vec<_> = path.names().into_iter().map(original).collect();
+    VolumePath::from_names(&names)
+}
+
+/// Returns whether a path is at or below `target`, or is a conflict copy or a log of `target`.
+pub(in crate::removal) fn is_within(path: &VolumePath, target: &VolumePath) -> bool {
+    path.starts_with(target)
+        || logs_of(target).contains(path)
+        || strip_conflict_marks(path).starts_with(target)
 }
 
 /// Compares two trees. Without `old`, every wanted blob of `new` counts as added.

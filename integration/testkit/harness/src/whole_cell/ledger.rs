@@ -366,16 +366,33 @@ impl Ledger {
     /// Returns whether a purge that has not reached all members may still take a version.
     fn may_be_purged(&self, version: &Version) -> bool {
         self.purges.iter().enumerate().any(|(index, purge)| {
-            !purge.known_by.is_superset(&self.members) && Self::covers(index, purge, version)
+            !purge.known_by.is_superset(&self.members) && self.covers(index, purge, version)
         })
     }
 
-    fn covers(index: usize, purge: &Purge, version: &Version) -> bool {
+    /// Returns whether a version is certainly no edit of a file that a purge has listed: its path has had no listed
+    /// content, and no content that can have been moved there.
+    fn is_new_document(&self, purge: &Purge, version: &Version) -> bool {
+        let path = version.place.path();
+        let is_unrelated = |own: &Version| {
+            let mut twins = self
+                .versions
+                .iter()
+                .filter(|other| other.content == own.content);
+            !purge.listed.contains(&own.content) && twins.all(|twin| twin.place.path() == path)
+        };
+        let mut at_path = self.versions.iter().filter(|own| own.place.path() == path);
+        // The list of a purge that has failed is unknown.
+        !purge.listed.is_empty() && at_path.all(is_unrelated)
+    }
+
+    fn covers(&self, index: usize, purge: &Purge, version: &Version) -> bool {
         let is_in_folder = matches!(version.place, Place::Folder(_));
         let is_spared = is_in_folder && !version.is_replaced && !purge.is_whole;
         version.place.is_below(&purge.path)
             && !version.purges_seen.contains(&index)
             && (!is_spared || purge.listed.contains(&version.content))
+            && !self.is_new_document(purge, version)
     }
 
     /// Records a purge of `path`, whose output has `listed` the contents and `named` the paths.
@@ -415,11 +432,14 @@ impl Ledger {
             must_vanish,
         };
         let index = self.purges.len();
-        self.release(|version| {
+        for at in 0..self.versions.len() {
+            let version = &self.versions[at];
             let is_named =
                 purge.listed.contains(&version.content) && version.place.path().is_some_and(&named);
-            is_named || Self::covers(index, &purge, version)
-        });
+            if is_named || self.covers(index, &purge, version) {
+                self.versions[at].duty = Duty::Released;
+            }
+        }
         self.purges.push(purge);
     }
 
