@@ -22,6 +22,7 @@ mod checkout;
 mod clones;
 mod confinement;
 mod conflicts;
+mod costs;
 mod crash;
 mod damaged_state;
 mod databases;

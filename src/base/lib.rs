@@ -44,6 +44,7 @@ pub mod known_folders;
 pub mod limit;
 pub mod listing;
 pub mod local_wait;
+pub mod memory;
 pub mod metrics;
 pub mod mount_options;
 pub mod mount_table;

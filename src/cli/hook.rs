@@ -35,6 +35,8 @@ enum HookName {
     ParseMarkdown,
     /// Started by a node: makes a thumbnail for the web page
     ReducePhoto,
+    /// Started by a node: compares two texts for the web page
+    CompareTexts,
 }
 
 /// Returns the command line that is meant if git has run the program under the name of a hook.
@@ -51,6 +53,7 @@ pub(super) fn run(args: &HookArgs) -> CommandResult<()> {
         HookName::Merge => merge(args),
         HookName::RaiseEvents => event_helper::serve().map_err(CommandError::failed),
         HookName::ParseMarkdown => Ok(ContentDecoder::Markdown.serve()?),
+        HookName::CompareTexts => Ok(ContentDecoder::Comparison.serve()?),
         HookName::ReducePhoto => Ok(ContentDecoder::Thumbnail.serve()?),
     }
 }

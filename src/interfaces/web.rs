@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use cellfs_base::config::NodeOptions;
+use cellfs_base::memory::WorkQueue;
 use cellfs_base::metrics::{self, OperationLabel};
 use cellfs_control::table::CommandTable;
 use cellfs_services::events::EventService;
@@ -85,8 +86,10 @@ pub struct WebGateway {
     files: Arc<Files>,
     guests: Arc<GuestUploads>,
     archive_slots: Arc<ArchiveSlots>,
-    /// Limits the photos that are being reduced.
+    /// Limits the child processes that decode content.
     decoder_slots: Arc<Semaphore>,
+    /// A page can hold several versions of a file, or a long history.
+    page_queue: Arc<WorkQueue<128>>,
     events: Arc<EventService>,
     tokens: Arc<TokenService>,
     sessions: Arc<SessionTable>,
@@ -116,6 +119,7 @@ impl WebGateway {
             files: services.files.clone(),
             guests: services.guests.clone(),
             archive_slots: Arc::default(),
+            page_queue: Arc::default(),
             decoder_slots: Arc::new(Semaphore::new(decoder::DECODERS_MAX)),
             events: services.cell.events.clone(),
             tokens: services.cell.tokens.clone(),

@@ -5,7 +5,7 @@
 //! Invariant: the result depends only on the input bytes. Drivers never panic and never read a
 //! clock, a setting or a file. A result contains the changes of both sides; without a result the
 //! versions are kept separately. Nodes of all releases must derive the same tree, so no result of a
-//! released version of the [`MergeRules`] may ever change. Starts no threads.
+//! released version of the [`MergeRules`] may ever change. Only a merge of TOML starts a thread, for its stack.
 
 mod alignment;
 pub mod attributes;
@@ -41,6 +41,8 @@ use cellfs_base::format::MergeRules;
 pub const BYTES_MAX: usize = 1 << 20;
 /// As in git, a NUL within this many leading bytes marks a file as binary.
 const SNIFF_BYTES: usize = 8000;
+/// TOML's parser allows 80 nested inline tables, each below a key of 80 parts, and recurses for each of these levels.
+const TOML_STACK_BYTES: usize = 64 << 20;
 
 /// A strategy for merging concurrent versions of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -145,11 +147,30 @@ impl MergeDriver {
         }
         // A parser bug would otherwise block the view on every node. Treat a panic as a
         // deterministic conflict.
-        let merged = catch_unwind(AssertUnwindSafe(|| match rules {
-            MergeRules::V2 => self.merge_v2(a, base, b),
-            MergeRules::V3 | MergeRules::V4 => self.merge_saved_forms(rules, [a, base, b]),
-        }));
-        merged.ok().flatten()
+        let merge = || {
+            catch_unwind(AssertUnwindSafe(|| match rules {
+                MergeRules::V2 => self.merge_v2(a, base, b),
+                MergeRules::V3 | MergeRules::V4 => self.merge_saved_forms(rules, [a, base, b]),
+            }))
+            .ok()
+            .flatten()
+        };
+
+        let is_toml = matches!(self, Self::Toml | Self::CheckedText(TextFormat::Toml));
+        if !is_toml || ![a, base, b].iter().any(|text| text.contains(&b'{')) {
+            return merge();
+        }
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().name("merge-toml".to_owned());
+            match thread
+                .stack_size(TOML_STACK_BYTES)
+                .spawn_scoped(scope, merge)
+            {
+                Ok(thread) => thread.join().ok().flatten(),
+                // A conflict would differ from the result on other nodes.
+                Err(_) => merge(),
+            }
+        })
     }
 
     fn merge_v2(&self, a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {

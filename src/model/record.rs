@@ -68,6 +68,18 @@ pub enum RecordError {
     /// Serialization failed.
     #[error("a record could not be encoded: {0}")]
     Encode(postcard::Error),
+    /// The rule files that apply to a directory would not fit into the node's memory.
+    #[error(
+        "the .gitignore and .gitattributes files for /{0} have too many lines for the memory of this node; \
+         shorten them, or use a node with more memory"
+    )]
+    TooManyRules(String),
+    /// The files of a push would not fit into the node's memory once their encodings and line ends are converted.
+    #[error(
+        "the push has too much text to convert for the memory of this node; \
+         push the files in parts, or to a node with more memory"
+    )]
+    TooMuchToConvert,
 }
 
 impl RecordError {

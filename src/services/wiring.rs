@@ -165,7 +165,7 @@ impl Services {
 
             let store = service!(FilesStore [
                 options, members, tokens, roles, volumes, objects, ordering, levels, leaders, approval
-            ] hot_files: Default::default(), edits: Default::default(), object_changes: Default::default());
+            ] hot_files: Default::default(), edits: Default::default(), queues: Default::default(), object_changes: Default::default());
             let files = Arc::new(Files::new(store.clone()));
             let guests = service!(GuestUploads [files, store] arriving: Default::default(), paths: Default::default());
             let uploads =

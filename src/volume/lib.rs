@@ -107,6 +107,7 @@ pub use committing::apply_changes::{ChangeMaker, ChangeRequest};
 pub use committing::level_wait::LevelWaiter;
 pub use export::{CloneFilter, ServedCommits, merge_attribute_files};
 pub use git_clients::push::RefVerdict;
+pub use git_clients::push::check_object_sizes;
 pub use git_clients::push::directories::TokenPaths;
 pub use git_clients::push::upstream::{UpstreamRelation, UpstreamRewrite};
 pub use inodes::mounts::{CacheInvalidator, CloseSource};

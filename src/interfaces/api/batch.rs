@@ -9,6 +9,7 @@ pub mod fuzzing;
 use std::io;
 
 use bytes::Bytes;
+use cellfs_base::memory::{self, MemoryClaim};
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::tasks;
@@ -30,6 +31,8 @@ use crate::http::{parse_conditions, parse_tags, set_header};
 
 /// The longest body, which passes through memory whole.
 const BODY_BYTES_MAX: usize = 128 << 20;
+/// A batch is in memory as its body, as its contents, and in its commit.
+const BODY_COPIES: u64 = 3;
 /// A longer body needs one of the [`LARGE_BATCHES_MAX`] slots.
 const SMALL_BODY_BYTES_MAX: usize = 1 << 20;
 pub(super) const LARGE_BATCHES_MAX: usize = 4;
@@ -251,7 +254,8 @@ impl ApiGateway {
         }
 
         let demand = parse_demand(&request.query)?;
-        let (body, _slot) = self.receive_batch(request).await?;
+        let mut claim = MemoryClaim::default();
+        let (body, _slot) = self.receive_batch(request, &mut claim).await?;
         let parsed = tasks::spawn_blocking(move || parse_batch(&body)).await;
         let (changes, mut contents) = parsed.map_err(ApiError::failed)??;
         let mut call = request.begin_call(volume, demand);
@@ -280,16 +284,19 @@ impl ApiGateway {
     async fn receive_batch(
         &self,
         request: &mut ApiRequest,
+        claim: &mut MemoryClaim,
     ) -> ApiResult<(Vec<u8>, Option<tokio::sync::SemaphorePermit<'_>>)> {
         request.prepare_body()?;
         let declared = usize::try_from(request.body.size_hint().lower()).unwrap_or(usize::MAX);
         let mut body = Vec::new();
         let mut slot = None;
         let mut meter = BatchMeter::default();
+        let limit = usize::try_from(memory::total_bytes() / 8)
+            .map_or(BODY_BYTES_MAX, |part| part.min(BODY_BYTES_MAX));
         loop {
             let len = declared.max(body.len());
-            if len > BODY_BYTES_MAX {
-                let error = format!("the batch is longer than the limit of {BODY_BYTES_MAX} bytes");
+            if len > limit {
+                let error = format!("the batch is longer than the limit of {limit} bytes");
                 let hint = "upload large files with PUT, and rename them in the batch";
                 return Err(ApiError::too_large(error, hint));
             }
@@ -300,6 +307,10 @@ impl ApiGateway {
                     ApiError::too_many(error, "try again in a moment, or use another node")
                 })?);
             }
+            claim
+                .grow_to(len as u64 * BODY_COPIES)
+                .map_err(FilesError::from)?;
+
             match request.next_buffer().await {
                 Ok(Some(buffer)) => {
                     meter.measure(&buffer)?;

@@ -176,7 +176,7 @@ pub(crate) fn status_of(error: &FilesError) -> StatusCode {
             StatusCode::GATEWAY_TIMEOUT
         }
         E::Lease(_) => StatusCode::SERVICE_UNAVAILABLE,
-        E::TooManyUploads => StatusCode::TOO_MANY_REQUESTS,
+        E::TooManyUploads | E::ShortOfMemory => StatusCode::TOO_MANY_REQUESTS,
         E::LeaderLost(_) | E::LeaderTooOld => StatusCode::BAD_GATEWAY,
         E::NodeGoing(_) | E::Purging(_) | E::NotReceived(_) | E::ObjectUnavailable(_) => {
             StatusCode::SERVICE_UNAVAILABLE
@@ -211,7 +211,7 @@ fn hint_for(error: &FilesError) -> String {
         E::PathTooLong => "use shorter names",
         E::ContentTooLong => "split the content",
         E::LinkFull(_) => "nothing was stored; ask for a new link",
-        E::TooManyUploads => "try again in a moment, or use another node",
+        E::TooManyUploads | E::ShortOfMemory => "try again in a moment, or use another node",
         E::UploadStalled | E::UploadBroken(_) => "nothing was stored; send the request again",
         E::LeaderBehind => "nothing was changed; try again, or give a longer ?timeout=",
         E::Lease(LeaseRefusal::Unconfirmed(_) | LeaseRefusal::SetAside) => {

@@ -16,6 +16,7 @@ use cellfs_services::retention::purge::progress::wait_until_purged;
 use cellfs_services::tokens::TokenService;
 use cellfs_services::volumes::VolumeService;
 use cellfs_services::volumes::incoming_room::IncomingRoom;
+use cellfs_volume::check_object_sizes;
 use cellfs_volume::{Volume, VolumeResult};
 use futures::future::BoxFuture;
 
@@ -270,6 +271,11 @@ impl GitHost for GitBackend {
                 // git has added an index, and the bases of a thin pack.
                 let room = IncomingRoom::for_objects(&self.volumes, name);
                 room.check().await.map_err(|error| error.to_string())?;
+
+                let objects = dir.clone();
+                let sizes = self.with_volume(name, move |_| Ok(check_object_sizes(&objects)));
+                sizes.await.map_err(|e| e.to_string())??;
+
                 let found =
                     self.with_volume(name, move |volume| volume.remover().find_purged_in(&dir));
                 if let Some(blob) = found.await.map_err(|e| e.to_string())? {

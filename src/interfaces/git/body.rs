@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 
 use bytes::{Buf, Bytes, BytesMut};
+use cellfs_base::memory::MemoryClaim;
 use cellfs_services::volumes::incoming_room::IncomingRoom;
 use flate2::write::MultiGzDecoder;
 use http_body_util::BodyExt;
@@ -13,6 +14,9 @@ use super::pkt::invalid;
 /// Compressed bytes per decoding step. Bounds the expansion of a compression bomb.
 const GUNZIP_STEP_BYTES: usize = 4 << 10;
 
+/// A buffered request is also in memory as lists of its ids.
+const BUFFERED_COPIES: u64 = 4;
+
 /// A decoded request body.
 pub(super) struct GitRequestBody {
     body: Incoming,
@@ -21,6 +25,8 @@ pub(super) struct GitRequestBody {
     raw: Bytes,
     /// Decoded but not yet consumed.
     ready: BytesMut,
+    /// The memory for what [`Self::peek`] has buffered.
+    claim: MemoryClaim,
     left: u64,
     ended: bool,
     /// The room that each buffer claims, if git stores the request.
@@ -35,6 +41,7 @@ impl GitRequestBody {
             gzip: gzip.then(|| MultiGzDecoder::new(Vec::new())),
             raw: Bytes::new(),
             ready: BytesMut::new(),
+            claim: MemoryClaim::default(),
             left: limit,
             ended: false,
             room: None,
@@ -55,6 +62,10 @@ impl GitRequestBody {
     pub(super) async fn peek(&mut self, length: usize) -> io::Result<&mut [u8]> {
         while self.ready.len() < length && !self.ended {
             self.fill().await?;
+            let claimed = self
+                .claim
+                .grow_to(self.ready.len() as u64 * BUFFERED_COPIES);
+            claimed.map_err(|shortage| io::Error::new(io::ErrorKind::OutOfMemory, shortage))?;
         }
         Ok(&mut self.ready)
     }

@@ -46,6 +46,10 @@ pub(super) fn start(
         .process_group(0)
         .kill_on_drop(true)
         .spawn()?;
+    if let Some(id) = child.id() {
+        // If a request makes git exhaust the machine's memory, the kernel is to end git and not the node.
+        let _is_preferred = std::fs::write(format!("/proc/{id}/oom_score_adj"), "1000");
+    }
     if let Some(stderr) = child.stderr.take() {
         tasks::spawn(log(stderr));
     }

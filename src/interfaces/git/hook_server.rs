@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cellfs_base::id::Oid;
+use cellfs_base::memory::{self, MemoryClaim, MemoryShortage};
 use cellfs_base::tasks;
 use cellfs_control::socket::SocketPath;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -21,6 +22,11 @@ use super::{GitHost, PushOutcome, RequestedRefUpdate};
 
 /// Timeout for reading a hook request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Bytes per read of a hook request.
+const READ_BYTES: u64 = 64 << 10;
+/// A request is in memory as text, as updates, as their verdicts, and in its commit.
+const REQUEST_COPIES: u64 = 8;
 
 /// Binds `hook.sock` in `dir` and answers hooks until the handle is dropped.
 pub(super) fn start(
@@ -56,18 +62,55 @@ pub(super) fn start(
 
 async fn serve(stream: UnixStream, host: &dyn GitHost, sessions: &PushSessions) -> io::Result<()> {
     let (read, mut write) = stream.into_split();
-    let mut line = Vec::new();
-    let mut read = BufReader::new(read).take(LINE_BYTES_MAX);
-    tokio::time::timeout(REQUEST_TIMEOUT, read.read_until(b'\n', &mut line)).await??;
-    let request: HookRequest = serde_json::from_slice(&line)?;
-    drop(line);
-    let reply = handle_request(request, host, sessions).await;
+    let mut claim = MemoryClaim::default();
+    let request = read_request(BufReader::new(read), &mut claim);
+    let reply = match tokio::time::timeout(REQUEST_TIMEOUT, request).await?? {
+        Ok(request) => handle_request(request, host, sessions).await,
+        Err(why) => Err(why),
+    };
     let mut bytes = serde_json::to_vec(&reply.unwrap_or_else(|why| HookReply {
         refused: Some(why),
         ..HookReply::default()
     }))?;
     bytes.push(b'\n');
     write.write_all(&bytes).await
+}
+
+/// Reads a request. A refused one is read to its end too, because the hook takes the reply only then.
+async fn read_request(
+    mut from: BufReader<tokio::net::unix::OwnedReadHalf>,
+    claim: &mut MemoryClaim,
+) -> io::Result<Result<HookRequest, String>> {
+    let limit = LINE_BYTES_MAX.min(memory::claimed_bytes_max() / REQUEST_COPIES);
+    let mut line = Vec::new();
+    let mut refusal = None;
+    while !line.ends_with(b"\n") {
+        if refusal.is_some() {
+            line = Vec::new();
+        }
+        if (&mut from)
+            .take(READ_BYTES)
+            .read_until(b'\n', &mut line)
+            .await?
+            == 0
+        {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+
+        let len = line.len() as u64;
+        if len > limit {
+            refusal =
+                Some("the push has too many refs for this node; push them in parts".to_owned());
+        } else if refusal.is_none()
+            && let Err(shortage) = claim.grow_to(len * REQUEST_COPIES)
+        {
+            refusal = Some(format!("{shortage}: {}", MemoryShortage::HINT));
+        }
+    }
+    match refusal {
+        Some(why) => Ok(Err(why)),
+        None => Ok(Ok(serde_json::from_slice(&line)?)),
+    }
 }
 
 /// Handles a hook request. An error rejects the whole push.

@@ -11,6 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use cellfs_base::access::AccessRights;
 use cellfs_base::git_program::require_git;
 use cellfs_base::id::VolumeName;
+use cellfs_base::memory::MemoryShortage;
 use cellfs_services::volumes::git_setup;
 use futures::StreamExt;
 use hyper::body::Incoming;
@@ -384,7 +385,12 @@ async fn peek(input: &mut GitRequestBody, length: usize) -> Result<&mut [u8], Gi
         let why = "the request did not arrive in time\n";
         return Err(error_response(StatusCode::REQUEST_TIMEOUT, why));
     };
-    peeked.map_err(|e| error_response(StatusCode::BAD_REQUEST, format!("{e}\n")))
+    peeked.map_err(|e| match e.kind() {
+        io::ErrorKind::OutOfMemory => {
+            GitRefusal::Busy(format!("{e}: {}", MemoryShortage::HINT)).into()
+        }
+        _ => error_response(StatusCode::BAD_REQUEST, format!("{e}\n")),
+    })
 }
 
 async fn whole_request(input: &mut GitRequestBody) -> Result<&mut [u8], GitErrorResponse> {

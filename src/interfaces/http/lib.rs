@@ -19,6 +19,7 @@ mod forwarding;
 mod framing;
 mod range;
 mod reply;
+mod response_memory;
 mod revocation;
 mod self_signed;
 mod tls;
@@ -283,7 +284,12 @@ async fn route(
         if let Some(url) = &site.proxy.public_url {
             request.extensions_mut().insert(url.clone());
         }
-        let response = site.gateway.call(request, peer).await;
+        let refusal = response_memory::RefusalFormat::of(&request);
+        let handler = site.gateway.call(request, peer);
+        let response = match refusal {
+            Some(format) => response_memory::answer_in_turn(handler, format).await,
+            None => handler.await,
+        };
         return revocation::guard(response, token, &site.endpoints);
     }
     if let Some(wrong) = reject_unless_get(&request) {

@@ -17,6 +17,9 @@ use super::{
     BATCH_OBJECTS_MAX, EMPTY_ID, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX, PresenceCheck, parse_id,
 };
 
+/// The most bytes of the address and the credentials, which the answer repeats for each object.
+const ACTION_BYTES_MAX: usize = 4 << 10;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LfsOperation {
     Download,
@@ -30,6 +33,15 @@ impl LfsCall<'_> {
         let credentials = request.headers().get(header::AUTHORIZATION);
         let credentials =
             credentials.and_then(|value| Some(("Authorization", value.to_str().ok()?.to_owned())));
+        if base.len() + credentials.as_ref().map_or(0, |(_, value)| value.len()) > ACTION_BYTES_MAX
+        {
+            let why =
+                format!("the host and the credentials have more than {ACTION_BYTES_MAX} bytes");
+            return Err(error_response(
+                StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+                why,
+            ));
+        }
         let action = |path: &str| LfsAction {
             href: format!("{base}/objects/{path}"),
             header: credentials.clone().into_iter().collect(),

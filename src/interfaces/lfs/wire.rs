@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use cellfs_base::memory::{MemoryClaim, MemoryShortage};
 use http_body_util::{BodyExt, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
@@ -154,6 +155,11 @@ pub(super) async fn read_json_body<T: DeserializeOwned>(
         return Err(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
     }
 
+    let len = body.size_hint().exact().unwrap_or(u64::MAX);
+    let _claim = MemoryClaim::new(len.min(JSON_BYTES_MAX as u64)).map_err(|shortage| {
+        let why = format!("{shortage}: {}", MemoryShortage::HINT);
+        error_response(StatusCode::TOO_MANY_REQUESTS, why)
+    })?;
     let all = Limited::new(body, JSON_BYTES_MAX).collect();
     let all = match tokio::time::timeout(WAIT_TIMEOUT, all).await {
         Ok(Ok(all)) => all.to_bytes(),

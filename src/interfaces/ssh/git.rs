@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
+use cellfs_base::memory::MemoryClaim;
 use futures::StreamExt;
 use hyper::{Method, header};
 use tokio_util::io::ReaderStream;
@@ -75,17 +76,21 @@ async fn read_request(input: &mut SessionInput) -> io::Result<Option<Vec<u8>>> {
         return Ok(None);
     };
     let mut request = first.0.to_vec();
+    let mut claim = MemoryClaim::default();
     loop {
         let line = PktLine::require(input).await?;
-        append(&mut request, &line.0)?;
+        append(&mut request, &line.0, &mut claim)?;
         if line.is_flush() {
             return Ok(Some(request));
         }
     }
 }
 
-fn append(request: &mut Vec<u8>, bytes: &[u8]) -> io::Result<()> {
+fn append(request: &mut Vec<u8>, bytes: &[u8], claim: &mut MemoryClaim) -> io::Result<()> {
     request.extend_from_slice(bytes);
+    claim
+        .grow_to(request.capacity() as u64)
+        .map_err(io::Error::other)?;
     if request.len() > REQUEST_BYTES_MAX {
         Err(invalid("the request is too large"))
     } else {
@@ -244,12 +249,13 @@ impl FetchNegotiation {
     /// Returns the request for the client's next commits.
     async fn read_round(&self, input: &mut SessionInput) -> io::Result<NegotiationRound> {
         let mut request = self.wants.clone();
+        let mut claim = MemoryClaim::default();
         for id in &self.common {
             pkt::write(&mut request, &[b"have ", id.as_slice(), b"\n"].concat())?;
         }
         loop {
             let line = PktLine::require(input).await?;
-            append(&mut request, &line.0)?;
+            append(&mut request, &line.0, &mut claim)?;
             if line.is_flush() || line.text() == b"done" {
                 return Ok(NegotiationRound {
                     request,

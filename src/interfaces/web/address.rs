@@ -55,6 +55,9 @@ impl Render for PageAddress {
     }
 }
 
+/// Further fields are not read. A selection of a whole page has about 400.
+const FIELDS_MAX: usize = 1024;
+
 /// The parameters of an address, followed by the fields of a form.
 #[derive(Debug, Default)]
 pub(super) struct FormFields(Vec<(Vec<u8>, Vec<u8>)>);
@@ -72,7 +75,7 @@ impl FormFields {
             let mut parts = pair.splitn(2, |byte| *byte == b'=');
             (decode(parts.next()), decode(parts.next()))
         });
-        Self(pairs.collect())
+        Self(pairs.take(FIELDS_MAX).collect())
     }
 
     pub(super) fn extend(&mut self, more: Self) {

@@ -150,7 +150,7 @@ async fn render_contents(
     }
     let mut contents: Vec<_> = previews.iter().map(ShownContent::to_markup).collect();
     for (index, other) in previews.iter().enumerate().skip(1) {
-        if let Some(comparison) = previews[0].compare(other).await? {
+        if let Some(comparison) = previews[0].compare(other, place).await? {
             contents[index] = comparison.to_markup(Some(DiffSide::New));
             if index == 1 {
                 contents[0] = comparison.to_markup(Some(DiffSide::Old));

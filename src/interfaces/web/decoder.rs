@@ -11,11 +11,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
 use super::files::{markdown, thumbnail};
+use super::text_diff;
 
 /// The most requests that hold content for a decoder at once.
 pub(super) const DECODERS_MAX: usize = 2;
 const OUTPUT_BYTES_MAX: u64 = 8 << 20;
-const PROCESSOR_SECONDS_MAX: u64 = 30;
 
 /// A decoder of users' content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +24,8 @@ pub enum ContentDecoder {
     Markdown,
     /// Reduces a JPEG.
     Thumbnail,
+    /// Compares two texts.
+    Comparison,
 }
 
 fn lower_limit(resource: Resource, wanted: u64) -> io::Result<()> {
@@ -46,13 +48,22 @@ impl ContentDecoder {
         match self {
             Self::Markdown => "parse-markdown",
             Self::Thumbnail => "reduce-photo",
+            Self::Comparison => "compare-texts",
         }
     }
 
     fn memory_bytes_max(self) -> u64 {
         match self {
-            Self::Markdown => 128 << 20,
+            Self::Markdown | Self::Comparison => 128 << 20,
             Self::Thumbnail => 512 << 20,
+        }
+    }
+
+    fn processor_seconds_max(self) -> u64 {
+        match self {
+            Self::Markdown | Self::Thumbnail => 30,
+            // One page has up to 20 comparisons.
+            Self::Comparison => 3,
         }
     }
 
@@ -95,13 +106,14 @@ impl ContentDecoder {
         let _is_preferred = std::fs::write("/proc/self/oom_score_adj", "1000");
         rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         lower_limit(Resource::Data, self.memory_bytes_max())?;
-        lower_limit(Resource::Cpu, PROCESSOR_SECONDS_MAX)?;
+        lower_limit(Resource::Cpu, self.processor_seconds_max())?;
 
         let mut input = Vec::new();
         io::stdin().read_to_end(&mut input)?;
         let output = match self {
             Self::Markdown => markdown::encode_events(&input),
             Self::Thumbnail => thumbnail::reduce(&input),
+            Self::Comparison => text_diff::compare_encoded(&input),
         };
         let mut stdout = io::stdout();
         stdout.write_all(&output.ok_or(io::ErrorKind::InvalidData)?)?;

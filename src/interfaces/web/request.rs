@@ -11,6 +11,7 @@ use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::id::VolumeName;
 use cellfs_base::known_folders::KnownFolders;
 use cellfs_base::listing::{EntryDescription, ListingQuery};
+use cellfs_base::memory::MemoryClaim;
 use cellfs_base::named_cells;
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
@@ -22,7 +23,7 @@ use cellfs_services::files::{
 use cellfs_services::volumes::commands::PathRequest;
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal};
 use http_body_util::{BodyExt, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::{Response, StatusCode};
 
 use super::WebGateway;
@@ -43,6 +44,8 @@ const DEMAND: ConsistencyDemand = ConsistencyDemand {
 
 /// Reads the fields of a form without files.
 pub(super) async fn read_form(body: Incoming, bytes_max: usize) -> PageResult<FormFields> {
+    let len = body.size_hint().exact().unwrap_or(u64::MAX);
+    let _claim = MemoryClaim::new(len.min(bytes_max as u64)).map_err(FilesError::from)?;
     let whole = tokio::time::timeout(FORM_TIMEOUT, Limited::new(body, bytes_max).collect());
     match whole.await {
         Ok(Ok(whole)) => Ok(FormFields::parse(&whole.to_bytes())),

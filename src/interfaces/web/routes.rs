@@ -121,6 +121,14 @@ async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
         let volume = request.volume()?;
         request.gateway.files.await_receipt(Some(&volume)).await?;
     }
+
+    // The pages about the cell are cheap, and may wait for other nodes.
+    let _turn = match page {
+        "files" | "history" | "change" | "deleted" | "restore" | "conflicts" => {
+            Some(request.gateway.page_queue.enter().await)
+        }
+        _ => None,
+    };
     match page {
         "overview" if request.grant.is_unscoped() => return overview::show(request).await,
         "files" => return files::show(&request.place()?).await,

@@ -3,6 +3,7 @@
 use cellfs_base::readable::format_count;
 use gix_diff::blob::{Algorithm, InternedInput, diff_with_slider_heuristics};
 use maud::{Markup, html};
+use serde::{Deserialize, Serialize};
 
 /// Equal lines before and after each difference.
 const CONTEXT_LINES: usize = 3;
@@ -11,13 +12,13 @@ const ROWS_MAX: usize = 600;
 /// The most characters of one row.
 const LINE_CHARS_MAX: usize = 2000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum DiffSide {
     Old,
     New,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum DiffRow {
     /// The numbers in the old and the new text, and the line.
     Equal(usize, usize, String),
@@ -28,7 +29,7 @@ enum DiffRow {
 }
 
 /// The rows that show how two texts differ.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct TextComparison {
     rows: Vec<DiffRow>,
     is_truncated: bool,
@@ -42,9 +43,15 @@ fn shorten(line: &str) -> String {
     }
 }
 
+/// Does the work of the decoder's child: takes a pair of texts, and returns their comparison.
+pub(super) fn compare_encoded(input: &[u8]) -> Option<Vec<u8>> {
+    let (old, new): (&str, &str) = postcard::from_bytes(input).ok()?;
+    postcard::to_extend(&TextComparison::new(old, new), Vec::new()).ok()
+}
+
 impl TextComparison {
-    /// Takes long for long texts, so the caller must be allowed to block.
-    pub(super) fn new(old: &str, new: &str) -> Self {
+    /// Can take minutes for long texts, so only the decoder's child calls it.
+    fn new(old: &str, new: &str) -> Self {
         let input = InternedInput::new(old, new);
         let diff = diff_with_slider_heuristics(Algorithm::Histogram, &input);
         let old_line = |index: usize| shorten(input.interner[input.before[index]]);

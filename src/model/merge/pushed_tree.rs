@@ -51,12 +51,25 @@ pub fn have_same_files(objs: &dyn ObjectStore, a: Oid, b: Oid) -> RecordResult<b
     Ok(true)
 }
 
-/// Counts the changed paths of `new` that come from repeating a subtree. A dozen small trees that
+/// The paths in which one tree differs from another.
+#[derive(Clone, Copy, Debug)]
+pub struct ChangedPathCount {
+    /// All added and changed paths. A removed directory counts once.
+    pub all: u64,
+    /// Those that come from repeating a subtree.
+    pub repeated: u64,
+}
+
+/// Counts the changed paths of `new`. A dozen small trees that
 /// refer to each other can describe billions of files.
 ///
 /// # Errors
 /// If a tree cannot be read.
-pub fn count_repeated_paths(objs: &dyn ObjectStore, old: Oid, new: Oid) -> RecordResult<u64> {
+pub fn count_changed_paths(
+    objs: &dyn ObjectStore,
+    old: Oid,
+    new: Oid,
+) -> RecordResult<ChangedPathCount> {
     let root = [Some(old), Some(new)];
     let mut totals: HashMap<[Option<Oid>; 2], u64> = HashMap::new();
     let mut distinct = 0;
@@ -78,7 +91,7 @@ pub fn count_repeated_paths(objs: &dyn ObjectStore, old: Oid, new: Oid) -> Recor
             stack.extend(below);
         }
     }
-    Ok(totals
-        .get(&root)
-        .map_or(0, |all| all.saturating_sub(distinct)))
+    let all = totals.get(&root).copied().unwrap_or(0);
+    let repeated = all.saturating_sub(distinct);
+    Ok(ChangedPathCount { all, repeated })
 }

@@ -1,5 +1,6 @@
 //! Evaluates `.gitattributes` files by git's rules.
 
+use std::cell::Cell;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,7 +17,7 @@ use super::{BYTES_MAX, MergeDriver};
 pub const FILE_NAME: &str = ".gitattributes";
 
 /// A `.gitattributes` file.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GitAttributesFile {
     /// The path of the file's directory, without a leading or trailing slash.
     pub dir: Vec<u8>,
@@ -74,6 +75,18 @@ fn lookup<T: Default>(
     named.ok().flatten().unwrap_or_default()
 }
 
+/// Attribute files with their patterns.
+struct ParsedAttributes {
+    files: Vec<GitAttributesFile>,
+    search: Search,
+    collection: MetadataCollection,
+}
+
+thread_local! {
+    /// The files of the last lookup. A commit asks about many paths below the same files, and parsing costs the most.
+    static LAST_PARSED: Cell<Option<ParsedAttributes>> = const { Cell::new(None) };
+}
+
 fn match_patterns<T>(
     files: &[GitAttributesFile],
     path: &[u8],
@@ -81,6 +94,26 @@ fn match_patterns<T>(
     name: &str,
     convert: impl Fn(StateRef<'_>) -> T,
 ) -> Option<T> {
+    let known = LAST_PARSED.take().filter(|parsed| parsed.files == files);
+    let parsed = known.or_else(|| parse_files(files))?;
+
+    let mut out = Outcome::default();
+    out.initialize_with_selection(&parsed.collection, [name]);
+    parsed.search.pattern_matching_relative_path(
+        BStr::new(path),
+        Case::Sensitive,
+        Some(is_dir),
+        &mut out,
+    );
+    let found = out
+        .iter_selected()
+        .next()
+        .map(|found| convert(found.assignment.state));
+    LAST_PARSED.set(Some(parsed));
+    found
+}
+
+fn parse_files(files: &[GitAttributesFile]) -> Option<ParsedAttributes> {
     let mut collection = MetadataCollection::default();
     let mut search = Search::default();
     let macros = b"[attr]binary -diff -merge -text";
@@ -102,9 +135,9 @@ fn match_patterns<T>(
         }
     }
 
-    let mut out = Outcome::default();
-    out.initialize_with_selection(&collection, [name]);
-    search.pattern_matching_relative_path(BStr::new(path), Case::Sensitive, Some(is_dir), &mut out);
-    let found = out.iter_selected().next()?;
-    Some(convert(found.assignment.state))
+    Some(ParsedAttributes {
+        files: files.to_vec(),
+        search,
+        collection,
+    })
 }

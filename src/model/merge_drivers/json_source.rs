@@ -216,6 +216,7 @@ impl<'a> JsonReader<'a> {
             entries.push(entry);
         };
 
+        entries.shrink_to_fit();
         let values = list_values(&entries);
         let value = if is_object {
             let keys = entries.iter().map(|entry| entry.key.clone());

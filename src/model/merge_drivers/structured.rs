@@ -11,10 +11,35 @@ use super::diff_bounds::{ALIGNED_MAX, choose_bounded_algorithm};
 use super::parsed::{self, ParsedValue};
 use super::{lines, sequence};
 
+/// The greatest [`StructuredFormat::weigh`] of a text under version 4. A merge needs up to 1.5 kB for each unit.
+const WEIGHT_MAX: usize = 3 << 16;
+/// What a list or a map weighs, if an item weighs 1.
+pub(super) const COLLECTION_WEIGHT: usize = 6;
+
+/// Weighs the signs that begin a value in all formats. Signs in strings count too, because no parser has run yet.
+pub(super) fn weigh_signs(text: &[u8]) -> usize {
+    let weigh = |byte: &u8| match byte {
+        b',' | b':' => 1,
+        b'[' | b'{' => COLLECTION_WEIGHT,
+        _ => 0,
+    };
+    text.iter().map(weigh).sum()
+}
+
+/// Returns whether the values of the texts would take too much memory. Only bytes decide, so all nodes agree.
+fn is_too_heavy<F: StructuredFormat>(rules: MergeRules, texts: [&[u8]; 3]) -> bool {
+    rules >= MergeRules::V4 && texts.into_iter().any(|text| F::weigh(text) > WEIGHT_MAX)
+}
+
 /// A format whose texts have values.
 pub(super) trait StructuredFormat {
     /// Whether the format is JSON, with extensions that many of its readers refuse.
     const IS_JSON: bool = false;
+
+    /// Estimates the memory for the value of a text, in items.
+    fn weigh(text: &[u8]) -> usize {
+        weigh_signs(text)
+    }
 
     /// Returns the value of a text, or `None` if the text is invalid or has a duplicate key.
     fn parse(text: &str) -> Option<ParsedValue>;
@@ -42,6 +67,10 @@ fn keeps_meaning<F: StructuredFormat>(rules: MergeRules, texts: [&[u8]; 3], merg
 
 /// Performs a three-way merge. Returns `None` on conflict.
 pub(super) fn merge<F: StructuredFormat>(rules: MergeRules, bytes: [&[u8]; 3]) -> Option<Vec<u8>> {
+    if is_too_heavy::<F>(rules, bytes) {
+        return None;
+    }
+
     let inputs = bytes.map(|bytes| {
         let text = str::from_utf8(bytes).ok()?;
         Some((text, F::parse(text)?))
@@ -84,6 +113,11 @@ pub(super) fn merge_lines<F: StructuredFormat>(
     rules: MergeRules,
     texts: [&[u8]; 3],
 ) -> Option<Vec<u8>> {
+    // Any text may be JSON, and one parsed text of that format always fits.
+    if !F::IS_JSON && is_too_heavy::<F>(rules, texts) {
+        return None;
+    }
+
     let parses = |bytes: &[u8]| str::from_utf8(bytes).is_ok_and(|text| F::parse(text).is_some());
     lines::merge(rules, texts)
         .filter(|merged| parses(merged) || !texts.into_iter().all(parses))

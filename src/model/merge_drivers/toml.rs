@@ -4,7 +4,7 @@ use toml_edit::{Document as Parsed, Item, Table};
 
 use super::entries::{self, DocumentEntry, KeyedDocument, KeyedFormat, SourceLines};
 use super::parsed::{ParsedKind, ParsedValue};
-use super::structured::StructuredFormat;
+use super::structured::{COLLECTION_WEIGHT, StructuredFormat, weigh_signs};
 use super::value::StructuredValue;
 
 /// The TOML format. The entries of an array of tables are keyed by index, which only the check of
@@ -57,6 +57,12 @@ impl KeyedFormat for TomlFormat {
 }
 
 impl StructuredFormat for TomlFormat {
+    /// Each dot of a key begins a table.
+    fn weigh(text: &[u8]) -> usize {
+        let dots = text.iter().filter(|byte| **byte == b'.').count();
+        weigh_signs(text) + dots * COLLECTION_WEIGHT
+    }
+
     fn parse(text: &str) -> Option<ParsedValue> {
         Some(parsed_value_of(&::toml::Value::Table(text.parse().ok()?)))
     }

@@ -10,7 +10,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle, Span, Tag};
 
 use super::entries::{self, DocumentEntry, KeyedDocument, KeyedFormat, SourceLines};
 use super::parsed::{ParsedKind, ParsedValue};
-use super::structured::StructuredFormat;
+use super::structured::{StructuredFormat, weigh_signs};
 use super::value::{DEPTH_MAX, StructuredValue};
 use super::yaml_aliases;
 
@@ -42,6 +42,20 @@ impl KeyedFormat for YamlFormat {
 }
 
 impl StructuredFormat for YamlFormat {
+    /// A dash or a question mark can begin an item, and each tag can repeat the prefix of a `%TAG` line.
+    fn weigh(text: &[u8]) -> usize {
+        const ITEM_BYTES: usize = 256;
+        let begins_item =
+            |pair: &&[u8]| matches!(pair, [b'-' | b'?', next] if next.is_ascii_whitespace());
+        let items = text.windows(2).filter(begins_item).count();
+
+        let lines = text.split(|byte| matches!(byte, b'\n' | b'\r'));
+        let directives = lines.filter(|line| line.windows(4).any(|word| word == b"%TAG"));
+        let prefix_len = directives.map(<[u8]>::len).max().unwrap_or(0);
+        let tags = text.iter().filter(|byte| **byte == b'!').count();
+        weigh_signs(text) + items + tags.saturating_mul(prefix_len) / ITEM_BYTES
+    }
+
     fn parse(text: &str) -> Option<ParsedValue> {
         let documents = parse_documents(text, &Vec::from_iter(text.chars()))?;
         let values = documents

@@ -8,6 +8,7 @@ use std::io;
 use cellfs_base::cid::Cid;
 use cellfs_base::id::VolumeName;
 use cellfs_base::limit::PATH_BYTES_MAX;
+use cellfs_base::memory::MemoryShortage;
 use cellfs_base::path::VolumePath;
 use cellfs_base::volume_limits::LimitRefusal;
 use cellfs_control::failure::CommandError;
@@ -160,6 +161,15 @@ pub enum FilesError {
     /// The node is still joining, and cannot tell what the volume has.
     #[error("{}", NotReceived(.0.clone()))]
     NotReceived(VolumeName),
+    /// Other requests hold the memory that the content needs.
+    #[error("{}", MemoryShortage)]
+    ShortOfMemory,
+}
+
+impl From<MemoryShortage> for FilesError {
+    fn from(_: MemoryShortage) -> Self {
+        Self::ShortOfMemory
+    }
 }
 
 impl FilesError {

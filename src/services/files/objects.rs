@@ -10,6 +10,7 @@ use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::cid::Cid;
 use cellfs_base::id::VolumeName;
 use cellfs_base::listing::{EntryDescription, ListingPage, ListingQuery, PageEntry};
+use cellfs_base::memory::ClaimedBytes;
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_storage::chunk::Sha256;
@@ -86,20 +87,20 @@ impl FilesStore {
                 .objects
                 .open_by_sha256(&volume, Sha256(sha256))
                 .await
-                .map(StoredContent::Streamed),
+                .map(|reader| Ok(StoredContent::Streamed(reader))),
             Cid::Git(id) => self
                 .objects
                 .find_git_object(&volume, id)
                 .await
                 .map(|found| {
-                    let object = found.object;
-                    StoredContent::Buffered(Bytes::from_owner(SharedObjectBytes(object.data)))
+                    let bytes = ClaimedBytes::new(SharedObjectBytes(found.object.data));
+                    bytes.map(|bytes| StoredContent::Buffered(Bytes::from_owner(bytes)))
                 }),
         };
         let content = opened.map_err(|failure| match listed {
             None => not_found(),
             Some(_) => FilesError::ObjectUnavailable(failure.to_string()),
-        })?;
+        })??;
         Ok(PathContents::File {
             description: describe(id, content.size(), 0),
             version: None,

@@ -14,6 +14,7 @@ use cellfs_base::content::ContentReader;
 use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::id::VolumeName;
 use cellfs_base::listing::ListingQuery;
+use cellfs_base::memory::{self, ClaimedBytes};
 use cellfs_base::path::VolumePath;
 use cellfs_model::history::snapshot::SnapshotEntry;
 use cellfs_model::record::model::FileKind;
@@ -108,7 +109,7 @@ impl FilesStore {
         {
             return Ok(contents);
         }
-        self.on_disk(move |store| {
+        self.read_on_disk(move |store| {
             let reader = key.sight.open(store, &volume, &key.path, at.as_deref())?;
             let contents = read_contents(&volume, &reader, &key.path, &page)?;
             if at.is_none() {
@@ -164,7 +165,12 @@ impl FilesStore {
         let mut changes = Vec::new();
         let mut results = Vec::new();
         let paths: Vec<_> = batch.iter().map(|(change, _)| &change.path).collect();
-        let thresholds = volume.large_thresholds(&paths)?;
+        let mut thresholds = volume.large_thresholds(&paths)?;
+        // Content below its threshold passes through memory whole.
+        let whole_max = memory::whole_object_bytes_max();
+        for threshold in &mut thresholds {
+            *threshold = whole_max.min(*threshold);
+        }
         // Refused content must not stay in the chunk store.
         let is_large = batch
             .iter()
@@ -326,7 +332,7 @@ fn read_contents(
         })),
         kind if kind.has_bytes() => {
             let bytes = SharedObjectBytes(reader.snapshot.bytes(&entry.blob)?);
-            StoredContent::Buffered(Bytes::from_owner(bytes))
+            StoredContent::Buffered(Bytes::from_owner(ClaimedBytes::new(bytes)?))
         }
         _ => return Err(FilesError::NoContent(path.clone(), description.kind.into())),
     };

@@ -13,6 +13,7 @@ use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::id::LeaseId;
 use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::memory::WorkQueue;
 use cellfs_base::path::VolumePath;
 use cellfs_volume::Volume;
 use cellfs_volume::committing::room::claim_disk_room;
@@ -22,6 +23,7 @@ use cellfs_volume::fs::by_path::{
 use cellfs_volume::ordered::CommitMode;
 use futures::future::BoxFuture;
 use tempfile::{NamedTempFile, TempPath};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::backend::FilesBackend;
@@ -61,8 +63,17 @@ pub(crate) struct FilesStore {
     pub(crate) approval: Arc<ApprovalService>,
     pub(crate) hot_files: HotFileCache,
     pub(crate) edits: EditQueue,
+    pub(crate) queues: FilesQueues,
     /// Held from judging the conditions of an object until the catalog has the change.
     pub(crate) object_changes: tokio::sync::Mutex<()>,
+}
+
+/// Limits the blocking threads of clients, and the memory that their work takes.
+#[derive(Debug, Default)]
+pub(crate) struct FilesQueues {
+    /// A read holds a whole file or a page of a listing. It must not wait for writes.
+    reads: WorkQueue<64>,
+    others: WorkQueue<16>,
 }
 
 /// Returns whether an operation only makes the root directory, which creates the volume.
@@ -144,7 +155,27 @@ impl FilesStore {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> FilesResult<T> + Send + 'static,
     ) -> FilesResult<T> {
-        self.blocking(move |store| Ok(work(store))).await?
+        self.run_in_turn(self.queues.others.enter().await, work)
+            .await
+    }
+
+    /// Like [`Self::on_disk`], for a read.
+    pub(super) async fn read_on_disk<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> FilesResult<T> + Send + 'static,
+    ) -> FilesResult<T> {
+        self.run_in_turn(self.queues.reads.enter().await, work)
+            .await
+    }
+
+    /// The turn lasts until the caller has the result, or else until the work has ended.
+    async fn run_in_turn<T: Send + 'static>(
+        self: &Arc<Self>,
+        turn: OwnedSemaphorePermit,
+        work: impl FnOnce(&Self) -> FilesResult<T> + Send + 'static,
+    ) -> FilesResult<T> {
+        let (result, _turn) = self.blocking(move |store| Ok((work(store), turn))).await?;
+        result
     }
 
     /// Opens the present with all finished writes to `path`, or the revision `at`. Blocking.
@@ -438,7 +469,7 @@ impl FilesBackend for Arc<FilesStore> {
                     .open(store, &volume, &path, at.as_deref())?
                     .stat(&path)?)
             };
-            self.on_disk(stat).await
+            self.read_on_disk(stat).await
         })
     }
 
@@ -461,7 +492,7 @@ impl FilesBackend for Arc<FilesStore> {
                 }
                 ReadTarget::Object(id) => self.read_object(grant, volume, id).await,
                 ReadTarget::Objects(page) => {
-                    self.on_disk(move |store| store.list_objects(volume.name(), &page))
+                    self.read_on_disk(move |store| store.list_objects(volume.name(), &page))
                         .await
                 }
             }

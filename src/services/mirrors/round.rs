@@ -14,6 +14,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::ref_name::{BRANCHES, TAGS};
 use cellfs_control::failure::CommandError;
 use cellfs_storage::git::objects::ObjectStore;
+use cellfs_volume::check_object_sizes;
 use cellfs_volume::{RequestedRefUpdate, UpstreamRelation, Volume, VolumeResult};
 
 use super::cut::CUT_CAUSE;
@@ -453,6 +454,10 @@ impl<'a> MirrorRound<'a> {
         if !missing.is_empty() {
             let disk = IncomingRoom::for_objects(&self.service.volumes, volume.name());
             let objects = disk.watch(remote.fetch(&missing, local.commit)).await??;
+            let dir = objects.path().to_owned();
+            let sizes = self.with_volume(volume, move |_| Ok(check_object_sizes(&dir)));
+            sizes.await?.map_err(MirrorError)?;
+
             let dir = objects.path().to_owned();
             let purged =
                 self.with_volume(volume, move |volume| volume.remover().find_purged_in(&dir));

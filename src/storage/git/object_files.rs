@@ -18,6 +18,10 @@ use super::pack::delta;
 /// git writes no longer chain of deltas.
 pub(super) const DELTA_DEPTH_MAX: usize = 4096;
 const SHA1_BYTES: usize = 20;
+/// The results of a chain of deltas may together be this many times as long as the longest object.
+const CHAIN_WORK_FACTOR: u64 = 32;
+/// The two sizes with which a delta begins.
+const DELTA_HEAD_BYTES_MAX: u64 = 10;
 
 /// Reads and inflates the pack entry that begins at the offset `at`. Returns `None` if the entry
 /// is damaged or longer than `len_max`.
@@ -41,6 +45,22 @@ fn inflate_data(from: &mut impl BufRead, entry: &Entry, len_max: u64) -> Option<
     let mut inflated = ZlibDecoder::new(from).take(size.saturating_add(1));
     inflated.read_to_end(&mut data).ok()?;
     (data.len() as u64 == size).then_some(data)
+}
+
+/// Returns the length of the object whose pack entry begins at the offset `at`, without building the object.
+pub(super) fn measure_entry(from: &mut impl BufRead, at: u64) -> io::Result<u64> {
+    let entry = Entry::from_read(from, at, SHA1_BYTES)?;
+    if !entry.header.is_delta() {
+        return Ok(entry.decompressed_size);
+    }
+
+    let mut head = Vec::new();
+    ZlibDecoder::new(from)
+        .take(DELTA_HEAD_BYTES_MAX)
+        .read_to_end(&mut head)?;
+    Ok(delta::read_result_len(&head)
+        .unwrap_or(u64::MAX)
+        .max(entry.decompressed_size))
 }
 
 /// A pack's index of version 2, with ids of SHA-1 or SHA-256.
@@ -98,8 +118,8 @@ impl<'a> PackIndexFile<'a> {
     }
 
     /// Reads the object `id` from the pack. `open` returns a reader that begins at an offset of the
-    /// pack. Returns `None` if the object is absent or damaged, or if its entries together are longer
-    /// than `len_max`.
+    /// pack. Returns `None` if the object is absent or damaged, if it or its entries together are
+    /// longer than `len_max`, or if its deltas describe far more work.
     pub fn read_object<R: BufRead>(
         self,
         open: impl Fn(u64) -> R,
@@ -107,6 +127,8 @@ impl<'a> PackIndexFile<'a> {
         mut len_max: u64,
     ) -> Option<GitObject> {
         let mut at = self.offset_of(id)?;
+        let result_len_max = len_max;
+        let mut work_left = len_max.saturating_mul(CHAIN_WORK_FACTOR);
         let mut deltas: Vec<Vec<u8>> = Vec::new();
         while deltas.len() < DELTA_DEPTH_MAX {
             let mut from = open(at);
@@ -128,6 +150,8 @@ impl<'a> PackIndexFile<'a> {
                 }
             };
             let delta = inflate_data(&mut from, &entry, len_max)?;
+            let result_len = delta::read_result_len(&delta).filter(|len| *len <= result_len_max)?;
+            work_left = work_left.checked_sub(result_len)?;
             len_max -= delta.len() as u64;
             deltas.push(delta);
         }

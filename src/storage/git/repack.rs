@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
-use std::io;
+use std::io::{self, Seek};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
@@ -427,6 +427,33 @@ pub fn find_in_packs(dir: &Path, ids: &HashSet<Oid>) -> io::Result<Vec<Oid>> {
         found.extend(ids.iter().filter(|id| index.lookup(id).is_some()));
     }
     Ok(found)
+}
+
+/// Returns an object of the packs in `dir` that is longer than `len_max`, with its length. An object counts even if
+/// nothing refers to it, because it can be the base of a delta.
+///
+/// # Errors
+/// Fails if a pack cannot be read.
+pub fn find_longer_in_packs(dir: &Path, len_max: u64) -> io::Result<Option<(Oid, u64)>> {
+    if !dir.exists() {
+        return Ok(None);
+    }
+    for path in list_indexes_in(dir)? {
+        let index = open_index(&path)?;
+        let mut entries = Vec::from_iter(index.iter().map(|entry| (entry.pack_offset, entry.oid)));
+        entries.sort_unstable();
+
+        let mut pack =
+            io::BufReader::with_capacity(1 << 10, fs::File::open(path.with_extension("pack"))?);
+        for (at, id) in entries {
+            pack.seek(io::SeekFrom::Start(at))?;
+            let len = super::object_files::measure_entry(&mut pack, at)?;
+            if len > len_max {
+                return Ok(Some((id, len)));
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// Removes a pack, index first, because readers find packs through the index.

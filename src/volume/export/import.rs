@@ -1,12 +1,13 @@
 //! The reverse of the export: turns a pushed tree into the content tree that the client means.
 //!
 //! The client's changes to the exported tree are applied to the content tree behind it. Entries
-//! that the client could not see survive. The function is pure and visits changed directories only.
+//! that the client could not see survive. The result depends only on the trees, and the function visits changed directories only.
 
 use std::collections::BTreeSet;
 
 use cellfs_base::id::Oid;
-use cellfs_model::record::RecordResult;
+use cellfs_base::memory;
+use cellfs_model::record::{RecordError, RecordResult};
 use cellfs_storage::chunk::pointer::{normalize_pointer, parse_pointer};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
@@ -28,6 +29,14 @@ struct ImportFrame {
     output: TreeListing,
 }
 
+/// Bounds the work of an import. A small push can name one long blob at thousands of paths.
+struct ImportWork {
+    /// The blobs that need no canonical text of a pointer.
+    non_pointers: BTreeSet<Oid>,
+    /// The bytes that conversions may still produce. They stay in memory until the commit.
+    conversion_room: u64,
+}
+
 /// Applies the difference between `exported` and `pushed` to `content`.
 pub(super) fn import_tree(
     objects: &dyn ObjectStore,
@@ -40,9 +49,13 @@ pub(super) fn import_tree(
     let rules = DirectoryRules::before_version_3();
     let mut frame = ImportFrame::open(objects, Vec::new(), trees, rules)?;
     let mut stack = Vec::new();
+    let mut work = ImportWork {
+        non_pointers: BTreeSet::new(),
+        conversion_room: memory::claimed_bytes_max(),
+    };
     loop {
         if let Some(name) = frame.remaining.pop_first() {
-            frame.import_leaf(objects, &name)?;
+            frame.import_leaf(objects, &name, &mut work)?;
             let trees = [&frame.content, &frame.exported, &frame.pushed]
                 .map(|entries| listing::subtree(entries, &name));
             if trees[1] != trees[2] {
@@ -109,7 +122,12 @@ impl ImportFrame {
     }
 
     /// Imports a changed name as far as it is not a directory.
-    fn import_leaf(&mut self, objects: &dyn ObjectStore, name: &[u8]) -> RecordResult<()> {
+    fn import_leaf(
+        &mut self,
+        objects: &dyn ObjectStore,
+        name: &[u8],
+        work: &mut ImportWork,
+    ) -> RecordResult<()> {
         let [content, mut exported, mut pushed] = [&self.content, &self.exported, &self.pushed]
             .map(|entries| entries.get(name).copied().filter(|entry| !entry.is_tree()));
         if name == ATTRIBUTES_FILE {
@@ -125,7 +143,7 @@ impl ImportFrame {
         let imported = match pushed {
             Some(_) if pushed == exported || pushed == content => content,
             Some(entry) if entry.is_file() => {
-                Some(self.import_file(objects, name, entry, content, exported)?)
+                Some(self.import_file(objects, name, entry, content, exported, work)?)
             }
             other => other,
         };
@@ -163,6 +181,7 @@ impl ImportFrame {
         pushed: ListedObject,
         content: Option<ListedObject>,
         exported: Option<ListedObject>,
+        work: &mut ImportWork,
     ) -> RecordResult<ListedObject> {
         let normalized = content.filter(|_| exported.is_some() && content != exported);
         if let Some(old) = normalized
@@ -176,11 +195,12 @@ impl ImportFrame {
 
         let attributes = self.rules.attributes(name);
         // Everything after the import knows a pointer by its canonical text.
-        if attributes.uses_lfs
-            && let Some(pointer) = normalize_pointer(&objects.get(&pushed.id, ObjectKind::Blob)?)
-        {
-            let id = objects.put(ObjectKind::Blob, pointer)?;
-            return Ok(ListedObject { id, ..pushed });
+        if attributes.uses_lfs && !work.non_pointers.contains(&pushed.id) {
+            if let Some(pointer) = normalize_pointer(&objects.get(&pushed.id, ObjectKind::Blob)?) {
+                let id = objects.put(ObjectKind::Blob, pointer)?;
+                return Ok(ListedObject { id, ..pushed });
+            }
+            work.non_pointers.insert(pushed.id);
         }
 
         let conversion = attributes.conversion;
@@ -193,6 +213,8 @@ impl ImportFrame {
         }
         let bytes =
             conversion.to_folder(&bytes, &listing::read_file(objects, normalized.as_ref())?);
+        let room = work.conversion_room.checked_sub(bytes.len() as u64);
+        work.conversion_room = room.ok_or(RecordError::TooMuchToConvert)?;
         let id = objects.put(ObjectKind::Blob, bytes)?;
         Ok(ListedObject { id, ..pushed })
     }

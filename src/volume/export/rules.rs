@@ -11,8 +11,9 @@ use std::path::Path;
 use std::rc::Rc;
 
 use bstr::ByteSlice;
+use cellfs_base::memory;
 use cellfs_base::text_file::UTF8_BOM;
-use cellfs_model::record::RecordResult;
+use cellfs_model::record::{RecordError, RecordResult};
 use cellfs_storage::git::objects::ObjectStore;
 use gix_attributes::search::{MetadataCollection, Outcome};
 use gix_attributes::{Search, StateRef};
@@ -38,6 +39,9 @@ const ATTRIBUTES: [&str; 6] = [
     "filter",
     CLONE_IGNORED,
 ];
+
+/// The memory for a parsed line of a rule file, or for a further word in it.
+const RULE_BYTES: u64 = 256;
 
 /// The attributes of a path that affect its exported form.
 #[derive(Default, PartialEq)]
@@ -95,6 +99,8 @@ impl IgnoreText {
 #[derive(Default)]
 struct RuleChain {
     files: Vec<Rc<RuleFiles>>,
+    /// The lines and words of the files.
+    rule_count: u64,
     fingerprint: [u8; 32],
     matcher: OnceCell<Option<(Search, RefCell<Outcome>)>>,
 }
@@ -144,6 +150,16 @@ impl DirectoryRules {
             return Ok(());
         }
 
+        // The ids of exported commits depend on every rule, so the node cannot leave some out.
+        let bytes = ignore.text.iter().chain(&attributes);
+        let own_count = bytes.filter(|byte| byte.is_ascii_whitespace()).count();
+        let rule_count = self.chain.rule_count + own_count as u64;
+        if rule_count * RULE_BYTES > memory::total_bytes() / 2 {
+            return Err(RecordError::TooManyRules(
+                self.prefix.to_str_lossy().into_owned(),
+            ));
+        }
+
         let mut hasher = blake3::Hasher::new_keyed(&self.chain.fingerprint);
         for part in [&self.prefix, &ignore.text, &attributes] {
             hasher.update(&part.len().to_le_bytes()).update(part);
@@ -157,6 +173,7 @@ impl DirectoryRules {
         }));
         self.chain = Rc::new(RuleChain {
             files,
+            rule_count,
             fingerprint: hasher.finalize().into(),
             matcher: OnceCell::new(),
         });

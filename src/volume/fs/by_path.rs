@@ -74,8 +74,11 @@ pub enum PathRefusal {
     /// The destination lies in the source.
     #[error("/{0} cannot be moved or copied into itself")]
     IntoItself(VolumePath),
-    /// A directory has too many entries to be copied or deleted at once.
-    #[error("/{0} has more entries than the limit of {TREE_ENTRIES_MAX} for one request")]
+    /// A request would create or delete too many entries.
+    #[error(
+        "with /{0}, the request changes more entries than the limit of {TREE_ENTRIES_MAX} for one directory, \
+         or than the node has memory for"
+    )]
     TooManyEntries(VolumePath),
     /// A condition of the request does not hold. Holds the current tag, if the path exists.
     #[error("the request's condition does not hold for /{0}")]

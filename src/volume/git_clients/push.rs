@@ -19,10 +19,13 @@ mod verdict;
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use cellfs_base::id::Oid;
+use cellfs_base::memory;
 use cellfs_base::path::VolumePath;
+use cellfs_base::readable::format_bytes;
 use cellfs_base::sync::lock;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::left_behind;
@@ -30,6 +33,7 @@ use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::ref_markers::{DEFAULT, put_note};
 use cellfs_storage::git::incoming;
 use cellfs_storage::git::objects::MemoryStore;
+use cellfs_storage::git::repack::find_longer_in_packs;
 
 use super::ref_files::RefFiles;
 use crate::export::HistoryExport;
@@ -303,5 +307,24 @@ impl ReceiverSession<'_> {
         if let Err(error) = advance() {
             tracing::debug!(%error, "the next fetch updates the default branch");
         }
+    }
+}
+
+/// Checks the packs of a push or a pull before they enter the repository. The node reads each object whole, and a few
+/// bytes of a pack can describe gigabytes.
+///
+/// # Errors
+/// The message names an object that is too long, or says why the packs cannot be read.
+pub fn check_object_sizes(objects: &Path) -> Result<(), String> {
+    let limit = memory::whole_object_bytes_max();
+    match find_longer_in_packs(&objects.join("pack"), limit) {
+        Ok(None) => Ok(()),
+        Ok(Some((id, len))) => Err(format!(
+            "object {id} has {}, and the memory of this node is enough for objects of {}; \
+             store large files with git-lfs",
+            format_bytes(len),
+            format_bytes(limit)
+        )),
+        Err(error) => Err(format!("the received objects cannot be read: {error}")),
     }
 }

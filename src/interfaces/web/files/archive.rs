@@ -75,6 +75,7 @@ pub(crate) async fn send(
             at,
         },
         archive: ZipArchiveWriter::new(BufWriter::with_capacity(BUFFER_BYTES, client.clone())),
+        client: client.clone(),
         left_out: String::new(),
     };
     let path = folder.path.clone();
@@ -172,6 +173,7 @@ impl ArchiveSource {
 struct ArchivePacker {
     source: ArchiveSource,
     archive: ZipArchiveWriter<BufWriter<ArchiveClient>>,
+    client: ArchiveClient,
     /// A line for each entry that the archive lacks.
     left_out: String,
 }
@@ -210,6 +212,10 @@ impl ArchivePacker {
 
             let names = name_entries(entries.iter().map(|entry| entry.name.as_bytes()));
             for (entry, name) in entries.iter().zip(names) {
+                // Many small files fit into the buffer, so a failed write would tell too late.
+                if self.client.sender.is_closed() {
+                    return Err(io::ErrorKind::BrokenPipe.into());
+                }
                 let inner = VolumePath::new(&[path.as_bytes(), entry.name.as_bytes()].join(&b'/'));
                 let inner = inner.map_err(io::Error::other)?;
                 let name = prefix.clone() + &name;

@@ -14,6 +14,7 @@ use maud::{Markup, html};
 
 use crate::api::{is_utf8_text, media_type_of};
 use crate::web::address::PageAddress;
+use crate::web::decoder::ContentDecoder;
 use crate::web::error::{PageError, PageResult};
 use crate::web::request::VolumePlace;
 use crate::web::text_diff::TextComparison;
@@ -145,16 +146,25 @@ impl ShownContent {
         }
     }
 
-    /// Compares two versions, if both are text.
-    pub(crate) async fn compare(&self, new: &Self) -> PageResult<Option<TextComparison>> {
+    /// Compares two versions, if both are text and the decoder's limits allow it.
+    pub(crate) async fn compare(
+        &self,
+        new: &Self,
+        place: &VolumePlace<'_>,
+    ) -> PageResult<Option<TextComparison>> {
         let (Self::Text(old), Self::Text(new)) = (self, new) else {
             return Ok(None);
         };
-        let old = old.clone();
-        let new = new.clone();
-        let task = tasks::spawn_blocking(move || TextComparison::new(&old, &new));
-        let failed = |error| PageError::new(hyper::StatusCode::INTERNAL_SERVER_ERROR, error);
-        task.await.map(Some).map_err(failed)
+        let failed = |error: &dyn std::fmt::Display| {
+            PageError::new(hyper::StatusCode::SERVICE_UNAVAILABLE, error)
+        };
+        let slot = place.request.gateway.decoder_slots.acquire().await;
+        let _slot = slot.map_err(|error| failed(&error))?;
+
+        let texts = postcard::to_extend(&(old, new), Vec::new()).map_err(|error| failed(&error))?;
+        let output = ContentDecoder::Comparison.run(texts).await;
+        let output = output.map_err(|error| failed(&error))?;
+        Ok(output.and_then(|bytes| postcard::from_bytes(&bytes).ok()))
     }
 
     pub(crate) fn to_markup(&self) -> Markup {

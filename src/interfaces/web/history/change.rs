@@ -80,7 +80,7 @@ async fn compare(
     }
 
     let [old, new] = &versions;
-    let comparison = old.compare(new).await?;
+    let comparison = old.compare(new, file).await?;
     Ok(html! {
         section.card.flush {
             header {

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
+use cellfs_base::memory;
 use cellfs_storage::git::objects::{ObjectError, ObjectKind, ObjectStore};
 
 use crate::merge::similarity::is_text;
@@ -104,7 +105,7 @@ impl LineCounts {
     }
 }
 
-/// Reads the files of one side, up to [`SIDE_BYTES_MAX`].
+/// Reads the files of one side, up to [`SIDE_BYTES_MAX`], or less on a node with little memory.
 struct SideReader<'a> {
     read: &'a ReadBlobFn<'a>,
     bytes: usize,
@@ -112,7 +113,7 @@ struct SideReader<'a> {
 
 impl SideReader<'_> {
     fn count_lines(&mut self, file: &RenameCandidate<'_>) -> Result<LineCounts, ObjectError> {
-        if self.bytes > SIDE_BYTES_MAX {
+        if self.bytes > SIDE_BYTES_MAX || self.bytes as u64 > memory::whole_object_bytes_max() / 2 {
             return Ok(LineCounts::default());
         }
         let content = (self.read)(&file.blob)?;

@@ -5,6 +5,9 @@
 
 use gix_config::parse::{EventRef, Events, SectionRef};
 
+/// The most lines, sections and words of a configuration. Each takes some hundred bytes of memory.
+const PARTS_MAX: usize = 200_000;
+
 /// One variable of a configuration, or text without a meaning.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ConfigLine {
@@ -97,8 +100,12 @@ fn read_lines<'a>(events: impl Iterator<Item = EventRef<'a>>) -> Option<Vec<Conf
 }
 
 impl GitConfig {
-    /// Returns `None` if the text has a syntax error.
+    /// Returns `None` if the text has a syntax error, or too many parts.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
+        if text.iter().filter(|byte| b"\n[ \t".contains(byte)).count() > PARTS_MAX {
+            return None;
+        }
+
         let events = Events::from_bytes(text, None).ok()?;
         let mut sections = vec![ConfigSection {
             lines: read_lines(events.frontmatter())?,

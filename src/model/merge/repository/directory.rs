@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
+use cellfs_base::memory;
 use cellfs_base::name::EntryName;
 use cellfs_storage::chunk::Sha256;
 use cellfs_storage::git::objects::{ObjectError, ObjectKind};
@@ -15,7 +16,13 @@ use crate::record::model::FileKind;
 use crate::record::{RecordError, RecordResult};
 
 /// A longer file counts as unreadable. The index of a million files has about 100 MiB.
-const WHOLE_FILE_BYTES_MAX: u32 = 256 << 20;
+const WHOLE_FILE_BYTES_MAX: u64 = 256 << 20;
+
+/// Returns the most bytes that a file of a repository may have, or expand to. A merge holds three versions of it.
+pub(super) fn decoded_bytes_max() -> usize {
+    let bytes = WHOLE_FILE_BYTES_MAX.min(memory::whole_object_bytes_max() / 2);
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
 
 /// Reads the parts of large files that this node has.
 pub trait StoredContentReader {
@@ -190,7 +197,7 @@ impl<'a> StateDirectory<'a> {
             }
             FileKind::Large => {
                 let len = u32::try_from(self.len_of(entry)?).ok();
-                let len = len.filter(|len| *len <= WHOLE_FILE_BYTES_MAX);
+                let len = len.filter(|len| *len as usize <= decoded_bytes_max());
                 let bytes = len.and_then(|len| self.large.read(&entry.blob, 0, len));
                 bytes.map(Arc::new).ok_or(RepositoryError::NotHere)
             }

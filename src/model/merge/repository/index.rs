@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::directory::{RepositoryResult, StateDirectory};
+use super::directory::{RepositoryResult, StateDirectory, decoded_bytes_max};
 use super::object_ids::{GitObjectFormat, OBJECT_FORMATS, RepositoryObjectId};
 use super::other_files::SHARED_INDEX_PREFIX;
 use crate::record::git_tree::TREE;
@@ -206,8 +206,10 @@ impl<'a> GitIndexFile<'a> {
         };
 
         let mut path = Vec::new();
+        let mut room = decoded_bytes_max();
         for _ in 0..cursor.u32()? {
             let entry = cursor.entry(version, id_len, &mut path)?;
+            room = room.checked_sub(path.len())?;
             file.entries.push((path.clone(), entry));
         }
 

@@ -8,16 +8,19 @@ use bstr::ByteSlice;
 use cellfs_storage::git::object_files::inflate_exactly;
 use data_encoding::HEXLOWER;
 
-use super::directory::{RepositoryError, RepositoryResult, StateDirectory, join_paths};
+use super::directory::{
+    RepositoryError, RepositoryResult, StateDirectory, decoded_bytes_max, join_paths,
+};
 use super::index::read_offset_number;
 use super::refs::{GitRefValues, SYMBOLIC_PREFIX};
 
 pub(super) const REFTABLE_DIR: &[u8] = b"reftable";
 pub(super) const TABLE_LIST: &[u8] = b"reftable/tables.list";
-/// Logs are compressed, so a short file could otherwise fill the memory.
-const LOG_BYTES_MAX: usize = 256 << 20;
+
 /// A key repeats a part of the previous key, so a short file could otherwise fill the memory.
 const KEY_BYTES_MAX: usize = 4096;
+/// What a record counts beside its key.
+const RECORD_BYTES: usize = 32;
 
 /// The content of all tables of a stack.
 #[derive(Default)]
@@ -27,8 +30,9 @@ pub(super) struct ReftableStack {
     /// The text of `tables.list`.
     pub(super) list: Vec<u8>,
     pub(super) last_update: u64,
-    /// The inflated length of the blocks of logs.
-    log_bytes: usize,
+    /// The bytes that the stack may still expand to. Logs are compressed, keys repeat each other, and the list can name
+    /// a table again and again, so short files could otherwise fill the memory.
+    room: usize,
 }
 
 /// For each ref, the entries of its log by their updates. An entry is the line of a log file.
@@ -73,18 +77,19 @@ impl<'a> ReftableRecords<'a> {
     }
 
     /// Reads the next key, and returns the type of its value.
-    fn next_key(&mut self) -> Option<usize> {
+    fn next_key(&mut self, room: &mut usize) -> Option<usize> {
         let kept_len = self.number()?;
         let len_and_type = self.number()?;
         self.key.truncate(kept_len);
         self.key
             .extend_from_slice(self.bytes.split_off(..len_and_type >> 3)?);
+        *room = room.checked_sub(self.key.len() + RECORD_BYTES)?;
         (self.key.len() <= KEY_BYTES_MAX).then_some(len_and_type & 7)
     }
 
-    fn read_refs(mut self, refs: &mut GitRefValues) -> Option<()> {
+    fn read_refs(mut self, refs: &mut GitRefValues, room: &mut usize) -> Option<()> {
         while !self.bytes.is_empty() {
-            let value_type = self.next_key()?;
+            let value_type = self.next_key(room)?;
             let _update = self.number()?;
             let value = match value_type {
                 0 => {
@@ -105,9 +110,9 @@ impl<'a> ReftableRecords<'a> {
         Some(())
     }
 
-    fn read_logs(mut self, logs: &mut ReftableLogs) -> Option<()> {
+    fn read_logs(mut self, logs: &mut ReftableLogs, room: &mut usize) -> Option<()> {
         while !self.bytes.is_empty() {
-            let line = match self.next_key()? {
+            let line = match self.next_key(room)? {
                 0 => None,
                 _ => Some(self.log_line()?),
             };
@@ -151,6 +156,7 @@ impl ReftableStack {
         let list = dir.content_of(&list)?;
         let mut stack = Self {
             list: list.to_vec(),
+            room: decoded_bytes_max(),
             ..Self::default()
         };
         for name in list.lines() {
@@ -162,6 +168,7 @@ impl ReftableStack {
     }
 
     fn add_table(&mut self, table: &[u8]) -> Option<()> {
+        self.room = self.room.checked_sub(table.len())?;
         let header = table.strip_prefix(b"REFT")?.get(..20)?;
         let header_len = if header[0] == 1 { 24 } else { 28 };
         let padded_len = usize::try_from(big_endian(&header[1..4])).ok()?;
@@ -181,17 +188,16 @@ impl ReftableStack {
             let len = usize::try_from(big_endian(len)).ok()?;
             let content_len = (start + len).checked_sub(offset + 4)?;
             if block_type == b'g' {
-                self.log_bytes += content_len;
-                if self.log_bytes > LOG_BYTES_MAX {
-                    return None;
-                }
+                self.room = self.room.checked_sub(content_len)?;
                 let content = inflate_exactly(&mut rest, content_len)?;
-                ReftableRecords::new(&content, id_len)?.read_logs(&mut self.logs)?;
+                ReftableRecords::new(&content, id_len)?
+                    .read_logs(&mut self.logs, &mut self.room)?;
                 start = blocks.len() - rest.len();
             } else {
                 if block_type == b'r' {
                     let content = rest.get(..content_len)?;
-                    ReftableRecords::new(content, id_len)?.read_refs(&mut self.refs)?;
+                    ReftableRecords::new(content, id_len)?
+                        .read_refs(&mut self.refs, &mut self.room)?;
                 }
                 let is_padded = blocks.get(start + len) == Some(&0);
                 start += if is_padded { padded_len.max(len) } else { len };

@@ -95,14 +95,21 @@ pub(in crate::git) fn apply(base: &[u8], delta: &[u8]) -> io::Result<Vec<u8>> {
     try_apply(base, delta).ok_or_else(|| io::Error::other("a delta in a pack is damaged"))
 }
 
+fn read_size(delta: &mut &[u8]) -> Option<usize> {
+    let last = delta.iter().take(5).position(|byte| *byte < 0x80)?;
+    let digits = delta.split_off(..=last)?.iter().rev();
+    Some(digits.fold(0, |size, digit| size << 7 | usize::from(digit & 0x7f)))
+}
+
+/// Returns the length of the object that a delta describes. The start of the delta is enough.
+pub(in crate::git) fn read_result_len(mut delta: &[u8]) -> Option<u64> {
+    read_size(&mut delta)?;
+    read_size(&mut delta).map(|len| len as u64)
+}
+
 fn try_apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
-    let mut read_size = || {
-        let last = delta.iter().take(5).position(|byte| *byte < 0x80)?;
-        let digits = delta.split_off(..=last)?.iter().rev();
-        Some(digits.fold(0, |size, digit| size << 7 | usize::from(digit & 0x7f)))
-    };
-    let base_len = read_size()?;
-    let len = read_size()?;
+    let base_len = read_size(&mut delta)?;
+    let len = read_size(&mut delta)?;
     if base_len != base.len() || len as u64 > OBJECT_BYTES_MAX {
         return None;
     }

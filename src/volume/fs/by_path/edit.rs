@@ -13,6 +13,7 @@ use cellfs_base::clock;
 use cellfs_base::commit_time::CommitTimes;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::limit::SYMLINK_BYTES_MAX;
+use cellfs_base::memory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::history::change_time::change_time;
@@ -198,6 +199,9 @@ struct EditPlanner<'a> {
     new_directories: HashMap<(Vec<FileId>, EntryName), ParentAttributes>,
     /// The attributes that the client has asked for.
     attributes: Vec<RecordChange>,
+    /// The entries that the plan creates or deletes, and the most that fit into the memory.
+    entry_count: u64,
+    entries_max: u64,
 }
 
 impl<'a> EditPlanner<'a> {
@@ -229,6 +233,8 @@ impl<'a> EditPlanner<'a> {
             changes: Vec::new(),
             new_directories: HashMap::new(),
             attributes: Vec::new(),
+            entry_count: 0,
+            entries_max: memory::changed_entries_max(),
         }
     }
 
@@ -239,7 +245,11 @@ impl<'a> EditPlanner<'a> {
         let is_single = requests.len() == 1;
         self.saves.is_alone = is_single;
         for mut request in requests {
-            let fits = |(change, _): &mut (PathChange, _)| is_single || self.is_plain(&change.path);
+            // A request must not be refused for the entries of the others.
+            let has_room = self.entry_count < self.entries_max / 2;
+            let fits = |(change, _): &mut (PathChange, _)| {
+                is_single || has_room && self.is_plain(&change.path)
+            };
             let Some((change, content)) = request.changes.pop_if(fits) else {
                 output.push(GroupVerdict::Alone(request));
                 continue;
@@ -304,6 +314,8 @@ impl<'a> EditPlanner<'a> {
                 is_created,
                 message,
             } = self.plan(&change, content)?;
+            self.check_entry_count(&change.path)?;
+
             // Hard links and conflict copies give one file several paths.
             let planned = self.changes[start..].iter();
             let altering = planned.filter(|change| !matches!(change, RecordChange::Field { .. }));
@@ -315,6 +327,14 @@ impl<'a> EditPlanner<'a> {
             messages.push(message);
         }
         Ok(self.into_request(messages, output))
+    }
+
+    /// A short batch can copy one directory again and again, or create thousands of directories for each path.
+    fn check_entry_count(&self, path: &VolumePath) -> PathResult<()> {
+        if self.entry_count > self.entries_max {
+            return Err(PathRefusal::TooManyEntries(path.clone()).into());
+        }
+        Ok(())
     }
 
     /// Plans one change.
@@ -562,6 +582,7 @@ impl<'a> EditPlanner<'a> {
         content: TypedBlob,
         mode: u32,
     ) -> ParentAttributes {
+        self.entry_count += 1;
         let id = (self.allocate)();
         let dirs = &parent.dirs;
         self.changes

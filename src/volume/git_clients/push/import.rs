@@ -23,6 +23,7 @@ use super::ReceiverSession;
 use super::split_directories::{CarriedEntries, SplitDirectories};
 use crate::VolumeResult;
 use crate::error::VolumeError;
+use crate::export::read_pointer;
 use crate::history::chain::PreparedCommit;
 use crate::history::paths::manifest_heads;
 use crate::history::view::View;
@@ -149,8 +150,7 @@ impl ReceiverSession<'_> {
             if let RecordChange::Create { kind, blob, .. } | RecordChange::Write { kind, blob, .. } =
                 change
                 && *kind == FileKind::File
-                && let Some(object) = stage.find(blob)?
-                && parse_pointer(&object.data).is_some()
+                && self.is_pointer(stage, blob)?
             {
                 let mut head = self.writer.resolve_lfs_pointer(stage, blob)?;
                 if head.is_none() && in_view.is_none() {
@@ -165,6 +165,16 @@ impl ReceiverSession<'_> {
             }
         }
         Ok(resolved)
+    }
+
+    /// Reads no long blob, which a small push can name at thousands of paths.
+    fn is_pointer(&self, stage: &MemoryStore, blob: &Oid) -> VolumeResult<bool> {
+        if self.store.repo.has(blob)? {
+            return Ok(read_pointer(&self.store.repo, blob)?.is_some());
+        }
+        Ok(stage
+            .find(blob)?
+            .is_some_and(|object| parse_pointer(&object.data).is_some()))
     }
 
     /// Returns the manifest heads of the view's large files, by their pointers.

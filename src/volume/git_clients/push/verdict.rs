@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use cellfs_base::id::Oid;
+use cellfs_base::memory;
 use cellfs_base::name::SNAPSHOT_DIR_NAME;
 use cellfs_base::ref_name::{self, BRANCHES};
-use cellfs_model::merge::pushed_tree::{REPEATED_PATHS_MAX, count_repeated_paths};
+use cellfs_model::merge::pushed_tree::{REPEATED_PATHS_MAX, count_changed_paths};
 use cellfs_model::merge::ref_table::RefTable;
 use cellfs_model::merge::view::dot_of;
 use cellfs_model::record::{git_commit, git_tree};
@@ -154,10 +155,9 @@ fn describe_stale(update: &RequestedRefUpdate, current: Option<Oid>) -> String {
 
 impl ReceiverSession<'_> {
     /// Counts the paths that repeated directories add to the folder, and to the new commits whose trees the node walks.
-    fn count_expanded_paths(&self, view: &View, commit: Oid) -> VolumeResult<u64> {
+    fn count_expanded_paths(&self, view: &View, commit: Oid, in_folder: u64) -> VolumeResult<u64> {
         let objs = &*view.stage;
-        let mut count =
-            count_repeated_paths(objs, view.tree, git_commit::read(objs, &commit)?.tree)?;
+        let mut count = in_folder;
         let mut known = self.export.head_commits(view)?;
         known.extend(view.contents());
         for id in self.store.graph(objs).range(&[commit], &known)? {
@@ -171,7 +171,7 @@ impl ReceiverSession<'_> {
                 let old = parent
                     .and_then(Result::ok)
                     .map_or(view.tree, |parent| parent.tree);
-                count = count.saturating_add(count_repeated_paths(objs, old, new.tree)?);
+                count = count.saturating_add(count_changed_paths(objs, old, new.tree)?.repeated);
             }
         }
         Ok(count)
@@ -194,10 +194,20 @@ impl ReceiverSession<'_> {
                     .to_owned(),
             ));
         }
-        if self.count_expanded_paths(view, commit)? > REPEATED_PATHS_MAX {
+        let changed = count_changed_paths(objs, view.tree, tree)?;
+        if self.count_expanded_paths(view, commit, changed.repeated)? > REPEATED_PATHS_MAX {
             return Ok(Err(format!(
                 "repeated directories in these commits expand to more than {REPEATED_PATHS_MAX} paths; \
              push them to a branch that the folder does not show"
+            )));
+        }
+
+        let limit = memory::changed_entries_max();
+        if changed.all > limit {
+            return Ok(Err(format!(
+                "the push changes {} paths, and the memory of this node is enough for {limit}; \
+                 push the files in parts, or to a node with more memory",
+                changed.all
             )));
         }
         Ok(Ok(()))

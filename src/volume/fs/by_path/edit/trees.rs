@@ -34,6 +34,9 @@ impl EditPlanner<'_> {
             }
         }
 
+        self.entry_count += doomed.len() as u64;
+        self.check_entry_count(path)?;
+
         // Only conflict copies and hard links depend on what else the commit deletes.
         let is_shared =
             |entry: &&VisibleEntry| entry.role != visible::EntryRole::Main || entry.links > 0;
@@ -113,6 +116,7 @@ impl EditPlanner<'_> {
                 if count > TREE_ENTRIES_MAX {
                     return Err(PathRefusal::TooManyEntries(from.clone()).into());
                 }
+                self.check_entry_count(from)?;
                 let content = (entry.kind, entry.blob);
                 let inner = self.create(&copy, &entry.name, content, entry.mode & 0o777);
                 if entry.kind == FileKind::Dir {
