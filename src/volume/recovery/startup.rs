@@ -44,6 +44,7 @@ pub(crate) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         recovered: found,
     };
     restore_objects(volume, &left.recovered)?;
+    super::lost_overlays::note_lost_overlays(volume, &left)?;
     set_damaged_edits_aside(volume, &left)?;
     // A node must start on a full disk too.
     if let Err(error) = keep_temporary_files_local(volume, &mut left) {

@@ -291,6 +291,28 @@ fn journal_damage_is_reported_and_reverts_nothing() {
     }
 }
 
+#[test]
+fn a_lost_overlay_file_is_reported_unless_its_file_was_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().join("v");
+    let v = volume(&dir, 1);
+    let f = fs(&v);
+    let overlay = dir.join("overlay");
+    let v = crash_after(&v, &dir, 1, move || {
+        let text = "x".repeat(200 << 10);
+        put(&f, "thesis", &text);
+        put(&f, "scratch", &text);
+        f.unlink(ROOT_INO, b"scratch").unwrap();
+        std::fs::remove_dir_all(overlay).unwrap();
+    });
+    let notes = cellfs_base::damage_notes::DamageNotes::in_dir(&dir).list_warnings();
+    assert!(
+        matches!(&notes[..], [note] if note.contains("latest writes to thesis")),
+        "{notes:?}"
+    );
+    v.stop().unwrap();
+}
+
 /// The next process would rely on entries that may exist only in the page cache.
 #[test]
 fn poisoned_journal_prevents_handover() {
