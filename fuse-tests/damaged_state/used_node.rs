@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use harness::git::try_git;
+use harness::git::{command, git, try_git};
 use harness::mirrors::{serve_git, server_repository};
 use harness::observers::{BackgroundProcess, fetch_route, url_token_header};
 use harness::{
@@ -36,9 +36,15 @@ pub(super) struct UsedNode {
     _mirror_server: BackgroundProcess,
 }
 
+/// Searches the node's objects through a repository of the test, because git refuses one with damaged settings.
 pub(super) fn stores(node: &RunningNode, text: &str) -> bool {
+    let top = node.state().parent().expect("the directory of the test");
+    git(top, &["init", "-q", "--bare", "reader.git"]);
     let list = ["cat-file", "--batch-all-objects", "--batch"];
-    String::from_utf8_lossy(&try_git(&node.repo("cell"), &list).stdout).contains(text)
+    let output = command(&top.join("reader.git"), &list)
+        .env("GIT_OBJECT_DIRECTORY", node.repo("cell").join("objects"))
+        .output();
+    String::from_utf8_lossy(&output.expect("git runs").stdout).contains(text)
 }
 
 fn path_of(node: &RunningNode, name: &str) -> String {
@@ -241,10 +247,10 @@ impl UsedNode {
             &["token", "list"],
             &["volume", "url", "--write"],
         ];
-        for command in commands {
-            let output = node.try_cli(command);
+        for words in commands {
+            let output = node.try_cli(words);
             facts.insert(
-                command.join(" "),
+                words.join(" "),
                 output.status.success().then_some(output.stdout),
             );
         }
