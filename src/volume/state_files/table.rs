@@ -196,7 +196,7 @@ pub const STATE_FILES: &[DeclaredFile] = &[
     file("volumes/*/chunks/**", Hashed, Repaired, "the content of large files").with_content().backed_up(),
     file("volumes/*/cache/**", Plain, Cache, "blobs as plain files").with_content(),
     file("volumes/*/adding/**", Plain, Cache, "unfinished uploads of objects").with_content(),
-    file("volumes/*/pins", Envelope, Refused, "the pinned and dropped paths").if_lost(LossAnswer::Noted),
+    file("volumes/*/pins", Envelope, Noted, "the paths of cellfs copies pin and cellfs copies drop"),
     file("volumes/*/pins.ids", Envelope, Cache, "the files that have those paths"),
     file("volumes/*/content", Mark, Unchecked, "the link to the volume's large content")
         .if_lost(LossAnswer::Noted).transient(),
