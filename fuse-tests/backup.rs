@@ -1,6 +1,7 @@
 //! `cellfs export` on running and killed nodes, and nodes that are restored from a backup.
 
 mod damage;
+mod rescue;
 
 use std::fs::{self, File};
 use std::io::Write;

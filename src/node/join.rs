@@ -15,6 +15,7 @@ use cellfs_base::{named_cells, tasks, timeouts};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::ReadinessReporter;
 use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig, PeerRefusal, PeersError};
+use cellfs_services::backups::rescue::refuse_former_secret;
 use cellfs_services::members::join_target::JoinTarget;
 use cellfs_services::volumes::awaited::AwaitedMarks;
 
@@ -100,6 +101,7 @@ pub(super) async fn load_or_join_cell(
             secret = None;
         }
         (Some(secret), Err(PeersError::NoCell)) if secret.is_chosen() => {
+            refuse_former_secret(&options.state, secret.cell)?;
             marks.begin_join()?;
             let cell = CellMembership::admit_self(config, &secret.key)?;
             return Ok((cell, MembershipOrigin::SelfAdmitted));

@@ -1,5 +1,6 @@
 //! Startup and shutdown of a node.
 
+use std::os::unix::process::CommandExt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -21,12 +22,13 @@ use cellfs_interfaces::lfs::{LfsBackend, LfsGateway};
 use cellfs_interfaces::ssh::{SshGateway, SshListeners};
 use cellfs_interfaces::web::WebGateway;
 use cellfs_network::peers::{MemberRole, NodeKey, PeerConfig, PeerNetwork};
-use cellfs_services::backups::{claim_restored_copy, list_renamed_volumes, refuse_start_in_backup};
+use cellfs_services::backups::former_copies::{describe_former_copies, set_volumes_aside};
+use cellfs_services::backups::refuse_start_in_backup;
+use cellfs_services::backups::rescue::prepare_restored_copy;
 use cellfs_services::blocking::Blocking;
 use cellfs_services::ordering::IdleLeases;
 use cellfs_services::retention::clocks::SaveOccasion;
 use cellfs_services::volumes::MountedFolders as _;
-use cellfs_services::volumes::awaited::AwaitedMarks;
 use cellfs_services::volumes::content_disk::ContentDisk;
 use cellfs_services::wiring::{ServiceInputs, Services};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -42,6 +44,8 @@ use super::{NodeInner, VolumeName, restart, state_check};
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the start waits for the other volumes to be opened.
 const OTHER_VOLUMES_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a connection that a member has accepted may take to become a link.
+const LINK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for notifying peers of a restart.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the process waits for the client of `node restart`, `node stop` or `node leave`.
@@ -99,21 +103,31 @@ fn run_inner(
         .thread_name(thread_panics::RUNTIME_THREAD)
         .build()
         .map_err(CommandError::bug)?;
-    let done = runtime.block_on(serve(options, inherited, readiness, &lock, on_start));
+    let done = runtime.block_on(serve(options.clone(), inherited, readiness, &lock, on_start));
     runtime.shutdown_timeout(Duration::from_secs(2));
-    if done.is_ok() {
+    let former_copies = done?;
+    if former_copies.is_empty() {
         state_check::record_stop(&state);
+        return Ok(());
     }
-    done
+
+    set_volumes_aside(&state, &former_copies)?;
+    state_check::record_stop(&state);
+    // Only a new program releases the sockets. It inherits the line to the command that waits for the start.
+    let error = crate::cli::repeat_start(&std::env::current_exe()?, &options).exec();
+    Err(CommandError::failed(format!("the node has joined, and cannot start again: {error}"))
+        .hint("repeat the command"))
 }
 
+/// Runs the node until it stops. A node that has just joined a rescued cell stops at once if it has volumes that would
+/// undo the rescue, and returns their ids.
 async fn serve(
     mut options: NodeOptions,
     inherited: InheritedState,
     readiness: &ReadinessReporter,
     lock: &StateLock,
     on_start: StartObserver<'_>,
-) -> CommandResult<()> {
+) -> CommandResult<Vec<VolumeName>> {
     let mut key = NodeKey::load_or_create(&options.state.join("node.key"))?;
     super::late_address::await_listen_addresses(&options, readiness).await;
     let port = HttpPort::bind(&options).await?;
@@ -131,14 +145,7 @@ async fn serve(
     config.is_paused = cellfs_services::replication::traffic::was_paused(&options.state);
     let (cell, mut origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
     config.is_named_cell = cellfs_base::named_cells::is_named(&options.state);
-    let mut renamed = list_renamed_volumes(&options.state);
-    renamed.retain(|_| origin != MembershipOrigin::Joined);
-    if claim_restored_copy(&options.state)? && origin != MembershipOrigin::Joined {
-        // The policy of a new cell would begin to delete the history that was just brought back.
-        origin = MembershipOrigin::Loaded;
-        AwaitedMarks(&options.state).clear()?;
-        readiness.note("this node has the volumes of a backup, and keeps all their old versions");
-    }
+    prepare_restored_copy(&options.state, origin == MembershipOrigin::Joined)?;
     let is_read_only_member = cell.role() == MemberRole::Reader;
     options.read_only |= is_read_only_member;
     let folders = Arc::new(FolderTable::new(&options.state));
@@ -173,26 +180,31 @@ async fn serve(
     let handler = Arc::new(node.request_table());
     let (peers, events) = PeerNetwork::start(config, cell, handler).await?;
     let transfers = node.services.connect(peers.clone(), events, queues)?;
-    for (id, name) in renamed {
-        if let Err(failure) = node.cell.volumes.restore_name(&id, &name).await {
-            readiness.note(format!(
-                "volume {name} is now called {id}: {}",
-                failure.what
-            ));
-        }
-    }
     // Install the signal handlers before reporting readiness or mounting, so a signal cannot leave
     // a dead mount.
     let signals = ShutdownSignals::catch()?;
-    let result = match start_services(&node, lock, port, ssh, origin, readiness).await {
-        Ok(()) => {
-            node.startup.cancel();
-            on_start(&node.services);
-            signals.wait(&node).await;
-            restart_if_requested(&node, &peers).await
+    let run = async {
+        if node.rescue.is_due() {
+            // The policy of a new cell would begin to delete the history that was just brought back.
+            origin = MembershipOrigin::Loaded;
+            node.rescue.found_cell(readiness).await?;
         }
-        Err(f) => Err(f),
+        let former_copies = find_former_copies(&node, origin).await?;
+        if !former_copies.is_empty() {
+            return Ok(former_copies);
+        }
+        for line in describe_former_copies(&node.cell.options.state) {
+            readiness.note(line);
+        }
+
+        start_services(&node, lock, port, ssh, origin, readiness).await?;
+        node.startup.cancel();
+        on_start(&node.services);
+        signals.wait(&node).await;
+        restart_if_requested(&node, &peers).await?;
+        Ok(Vec::new())
     };
+    let result: CommandResult<Vec<VolumeName>> = run.await;
     tokio::join!(drain(&node, &peers), wait_for_final_answers(&node));
     if let Err(e) = transfers.await {
         tracing::error!(error = %e, "the transfer task failed");
@@ -209,6 +221,31 @@ async fn serve(
         std::fs::remove_dir_all(node.cell.options.state.join("cell"))?;
     }
     result
+}
+
+/// Lists the volumes that a node must set aside if it has just joined a rescued cell.
+async fn find_former_copies(
+    node: &NodeInner,
+    origin: MembershipOrigin,
+) -> CommandResult<Vec<VolumeName>> {
+    let is_new = matches!(
+        origin,
+        MembershipOrigin::Joined | MembershipOrigin::SelfAdmitted
+    );
+    // After a restart in place, programs are using the volumes.
+    if !is_new || cellfs_control::restart::takes_over() {
+        return Ok(Vec::new());
+    }
+    let members = &node.cell.members;
+    let connect = async {
+        if origin == MembershipOrigin::Joined {
+            return true;
+        }
+        let _reported_by_the_later_attempt = members.reconnect(&node.cell.options.join).await;
+        let link = members.until(|| members.has_connected_peers());
+        tokio::time::timeout(LINK_TIMEOUT, link).await.is_ok()
+    };
+    node.rescue.find_former_copies(connect).await
 }
 
 /// Returns how the node meets other nodes. `options.listen` must have the bound port.
@@ -394,7 +431,9 @@ async fn start_services(
         if was_off && !node.cell.options.join.is_empty() {
             node.retention.tracker.catch_up_on_purges(readiness).await;
         }
-        if origin == MembershipOrigin::SelfAdmitted
+        // After it has set a volume aside, a node repeats its join as a member.
+        let repeats_join = was_off && !node.cell.options.join.is_empty() && node.cell.volumes.is_awaited(&volume);
+        if (origin == MembershipOrigin::SelfAdmitted || repeats_join)
             && dir.is_some()
             && node.cell.members.has_connected_peers()
         {

@@ -1,7 +1,8 @@
 //! Keeps dated copies of all volumes, on a node that was started with `--backups`.
 //!
 //! `shelf` has the existing backups, which `store` writes and `damage` verifies. `schedule` decides when a backup is made and
-//! when it goes, and `guard` holds up deletions. `docs/dev/backups.md` has the design.
+//! when it goes, and `guard` holds up deletions. `rules` words the cell's settings for a backup, and `rescue` founds a
+//! cell from one. `docs/dev/backups.md` has the design.
 //!
 //! Invariants: nothing that a member sends removes or changes a backup. A deletion waits until the latest backup has what
 //! it deletes. Tasks: one job.
@@ -22,11 +23,12 @@ use cellfs_volume::Volume;
 use cellfs_volume::removal::PurgeProgress;
 use tokio::sync::Notify;
 
+use self::rules::RuleFinder;
 pub(crate) use self::schedule::longest_hold;
 use self::schedule::{BackupNeed, BackupPace};
 use self::shelf::BackupShelf;
 use self::store::{BackupRecord, SavedVolume};
-pub use self::store::{claim_restored_copy, list_renamed_volumes, refuse_start_in_backup};
+pub use self::store::{list_renamed_volumes, refuse_start_in_backup};
 use crate::blocking::Blocking;
 use crate::copies::keep::KeepService;
 use crate::copies::scrub::ScrubService;
@@ -39,8 +41,11 @@ use crate::volumes::content_disk::ContentDisk;
 
 pub mod commands;
 mod damage;
+pub mod former_copies;
 mod guard;
 mod problems;
+pub mod rescue;
+pub(crate) mod rules;
 mod schedule;
 mod shelf;
 mod store;
@@ -55,6 +60,7 @@ pub struct BackupService {
     pub(crate) scrub: Arc<ScrubService>,
     pub(crate) replication: Arc<ReplicationService>,
     pub(crate) transfers: TransferService,
+    pub(crate) rules: Arc<RuleFinder>,
     pub(crate) state: BackupState,
 }
 
@@ -132,6 +138,11 @@ impl BackupService {
                     .get(volume)
                     .is_some_and(|saved| !saved.finished_purges.contains(&purge))
         })
+    }
+
+    /// Returns whether this node has set a copy of a volume aside, which no purge searches.
+    pub(crate) fn has_former_copy(&self, volume: &VolumeName) -> bool {
+        former_copies::has_former_copy(&self.options.state, volume)
     }
 
     /// Returns for how long a member keeps backups, if it has or makes any.
@@ -216,7 +227,8 @@ impl BackupService {
         };
 
         let mut is_changed = volumes.len() != latest.volumes.len()
-            || latest.objects_len != self.state.shelf.dir.objects_len();
+            || latest.objects_len != self.state.shelf.dir.objects_len()
+            || latest.rules != Some(self.rules.list_current());
         for volume in &volumes {
             let now = self.describe(volume)?;
             is_changed |= latest.volumes.get(volume.name()).is_none_or(|saved| {
@@ -250,6 +262,7 @@ impl BackupService {
         }
 
         let mut record = BackupRecord::after(latest, clock::now_ms() / 1000);
+        record.rules = Some(self.rules.list_current());
         record.running_ms = *lock(&self.state.running_ms);
         record.is_complete = !self.is_receiving() && self.volumes.open_failures().is_empty();
         let written = self.state.shelf.dir.write(record, latest, volumes);

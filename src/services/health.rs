@@ -27,9 +27,11 @@ use cellfs_control::failure::CommandResult;
 use cellfs_network::peers::{MemberState, PeerRefusal};
 use cellfs_network::transfer::TransferService;
 use cellfs_volume::committing::capture::describe_busy_files;
+use cellfs_volume::removal::FORMER_COPY_WARNING;
 
 use self::reports::HealthReport;
 use crate::backups::BackupService;
+use crate::backups::rescue::RescueService;
 use crate::blocking::Blocking;
 use crate::checkout::CheckoutService;
 use crate::copies::placement::PlacementService;
@@ -76,6 +78,7 @@ pub struct HealthService {
     pub(crate) checkout: Arc<CheckoutService>,
     pub(crate) uploads: Arc<UploadService>,
     pub(crate) backups: Arc<BackupService>,
+    pub(crate) rescue: Arc<RescueService>,
     pub(crate) transfers: TransferService,
     pub(crate) folders: Arc<dyn MountedFolders>,
     pub(crate) ordering: Arc<OrderingService>,
@@ -236,6 +239,10 @@ impl HealthService {
             .iter()
             .filter_map(|volume| volume.warnings().line("prune"));
         reasons.extend(stuck.map(|why| reason(Yellow, "removal-failing", why)));
+        let former = volumes
+            .iter()
+            .filter_map(|volume| volume.warnings().line(FORMER_COPY_WARNING));
+        reasons.extend(former.map(|why| reason(Yellow, "changes-refused", why)));
         for (why, waited) in volumes
             .iter()
             .flat_map(|volume| describe_busy_files(volume))

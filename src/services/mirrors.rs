@@ -105,6 +105,17 @@ impl MirrorSetting {
     }
 }
 
+/// A mirror without its credentials and the secret of its webhook.
+#[derive(Debug)]
+pub(crate) struct MirrorTerms {
+    pub(crate) volume: VolumeName,
+    pub(crate) url: String,
+    pub(crate) pull: bool,
+    pub(crate) push: bool,
+    pub(crate) branch: Option<String>,
+    pub(crate) interval_s: Option<u64>,
+}
+
 /// A setting that passed the checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ConfiguredMirror {
@@ -223,6 +234,22 @@ impl MirrorService {
                 .entries(&key)
                 .any(|entry| entry.key == key && entry.author == node);
             (mirror.id, mirror.address.to_string(), is_author)
+        };
+        self.configured_mirrors()
+            .into_iter()
+            .map(describe)
+            .collect()
+    }
+
+    /// Lists the mirrors without any secret.
+    pub(crate) fn list_terms(&self) -> Vec<MirrorTerms> {
+        let describe = |mirror: ConfiguredMirror| MirrorTerms {
+            volume: mirror.setting.volume,
+            url: mirror.address.to_string(),
+            pull: mirror.setting.pull,
+            push: mirror.setting.push,
+            branch: mirror.setting.branch,
+            interval_s: mirror.setting.interval_s,
         };
         self.configured_mirrors()
             .into_iter()

@@ -29,6 +29,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::adoption::AdoptionService;
+use crate::backups::rescue::RescueService;
+use crate::backups::rules::RuleFinder;
 use crate::backups::{BackupService, BackupState};
 use crate::checkout::CheckoutService;
 use crate::conversion::ConversionService;
@@ -86,6 +88,8 @@ pub struct Services {
     /// The mirrors of volumes on git servers.
     pub mirrors: Arc<MirrorService>,
     backups: Arc<BackupService>,
+    /// Founds a cell from a backup, and keeps the former cell's removals out.
+    pub rescue: Arc<RescueService>,
     volume_remover: Arc<VolumeRemover>,
     /// Deletes expired, cut and purged content.
     pub retention: Arc<RetentionService>,
@@ -160,7 +164,7 @@ impl Services {
                 ordering,
                 levels,
                 leaders,
-                ..
+                receipt,
             } = &replicas;
 
             let store = service!(FilesStore [
@@ -175,8 +179,14 @@ impl Services {
                 inventory
             ]);
 
+            let rules = service!(RuleFinder [
+                options, members, roles, volumes, inventory, tokens, ordering, mirrors
+            ]);
+            let rescue = service!(RescueService [
+                options, members, settings, roles, volumes, objects, inventory, receipt, rules
+            ]);
             let backups = service!(BackupService [
-                options, members, volumes, inventory, keep, scrub, replication, transfers] state: backup_state);
+                options, members, volumes, inventory, keep, scrub, replication, transfers, rules] state: backup_state);
             let presence = service!(PresenceTracker [
                 options, members, volumes
             ] ledger: LedgerStore::open(dir.join("retention")));
@@ -262,7 +272,7 @@ impl Services {
             let health = service!(HealthService [
                 options, members, roles, volumes, events, placement, scrub, replication, mirrors,
                 clocks, availability, checkout, transfers, folders, ordering, jobs, rule_switch, uploads,
-                backups, link_targets] departure: DepartureCheck::new(losses), certificate: Default::default());
+                backups, rescue, link_targets] departure: DepartureCheck::new(losses), certificate: Default::default());
             Self {
                 cell,
                 replicas,
@@ -271,6 +281,7 @@ impl Services {
                 uploads,
                 mirrors,
                 backups,
+                rescue,
                 volume_remover,
                 retention,
                 handover,
@@ -421,7 +432,12 @@ impl VolumeWiring for Services {
         volume
             .store()
             .follow_switch(self.rule_switch.state.rules.clone());
-        if let Err(error) = self.replicas.ordering.attach(&volume) {
+        let mut prepared = self.replicas.ordering.attach(&volume);
+        // The commit comes before the volume can admit any head.
+        if prepared.is_ok() && self.rescue.is_due() {
+            prepared = volume.commit_rescue();
+        }
+        if let Err(error) = prepared {
             // A later attempt must not find the worker still writing the journal.
             volume.stop()?;
             return Err(error);

@@ -25,6 +25,7 @@ use cellfs_volume::state_files::expected::{self, NodeActivity};
 use serde::{Deserialize, Serialize};
 
 use super::damage::hash_small_files;
+use super::rules::SavedRules;
 
 const FILE_FORMAT: StateFormat = StateFormat::new(format::BACKUPS);
 const DIR_NAME: &str = "backups";
@@ -66,6 +67,9 @@ pub(super) struct BackupRecord {
     /// Whether a check has found content that cannot be read.
     #[serde(skip)]
     pub(super) has_damage: AtomicBool,
+    /// The cell's rules. They have a file of their own, which the backups of earlier releases lack.
+    #[serde(skip)]
+    pub(super) rules: Option<SavedRules>,
     /// Orders the backups, whatever the clock said.
     number: u64,
     pub(super) time_s: u64,
@@ -100,7 +104,9 @@ impl BackupRecord {
                 .map_or_else(|| "everything".to_owned(), |policy| policy.to_string());
             format!("volume {id}, called {}, keeps {policy}\n", saved.name)
         };
-        self.volumes.iter().map(describe).collect()
+        let rules = self.rules.iter().flat_map(|saved| &saved.rules);
+        let rules = rules.map(|rule| format!("{}: {}\n", rule.subject, rule.command));
+        self.volumes.iter().map(describe).chain(rules).collect()
     }
 }
 
@@ -168,6 +174,7 @@ impl BackupDir {
             let is_damaged = stored.is_none();
             records.push(BackupRecord {
                 has_damage: self.path_of(&name).join(DAMAGE_FILE).exists().into(),
+                rules: SavedRules::read(&path).ok().flatten(),
                 name,
                 is_damaged,
                 ..stored.unwrap_or_default()
@@ -252,6 +259,9 @@ impl BackupDir {
             record.volumes.insert(id.clone(), saved);
         }
 
+        if let Some(rules) = &record.rules {
+            rules.write(&dir)?;
+        }
         record.checksum = hash_small_files(&dir.join("volumes"))?;
         fs::write(dir.join("volumes.txt"), record.to_text())?;
         expected::renew(&dir, NodeActivity::Running)?;
@@ -303,7 +313,7 @@ fn shares_files(dir: &Path) -> bool {
 /// # Errors
 /// The error names the command that makes a copy.
 pub fn refuse_start_in_backup(state: &Path) -> CommandResult<()> {
-    if !state.join(RECORD_FILE).is_file() {
+    if !is_restored_copy(state) {
         return Ok(());
     }
     let path = fs::canonicalize(state)?;
@@ -325,12 +335,21 @@ pub fn refuse_start_in_backup(state: &Path) -> CommandResult<()> {
     Ok(())
 }
 
+/// Returns whether `state` is a backup, or a copy of one that no node has claimed yet.
+pub(super) fn is_restored_copy(state: &Path) -> bool {
+    state.join(RECORD_FILE).is_file()
+}
+
+/// Reads the description in a backup or its copy. A damaged description has no volumes.
+pub(super) fn read_record(state: &Path) -> BackupRecord {
+    FILE_FORMAT.read_or_default(&state.join(RECORD_FILE))
+}
+
 /// Lists the ids of the renamed volumes with their names, if `state` is a backup or its copy. A name that is also the
 /// id of a volume is left out, because the id wins.
 #[must_use]
 pub fn list_renamed_volumes(state: &Path) -> Vec<(VolumeName, VolumeName)> {
-    let record = FILE_FORMAT.read::<BackupRecord>(&state.join(RECORD_FILE));
-    let volumes = record.ok().flatten().unwrap_or_default().volumes;
+    let volumes = read_record(state).volumes;
     let renamed = volumes
         .iter()
         .filter(|(_, saved)| !volumes.contains_key(&saved.name));
@@ -339,11 +358,9 @@ pub fn list_renamed_volumes(state: &Path) -> Vec<(VolumeName, VolumeName)> {
         .collect()
 }
 
-/// Turns the copy of a backup into an ordinary state directory. Returns whether it was such a copy.
-///
-/// # Errors
-/// Fails on an I/O error.
-pub fn claim_restored_copy(state: &Path) -> io::Result<bool> {
+/// Turns the copy of a backup into an ordinary state directory.
+pub(super) fn claim_restored_copy(state: &Path) -> io::Result<()> {
     if_present(fs::remove_file(state.join(DAMAGE_FILE)))?;
-    Ok(if_present(fs::remove_file(state.join(RECORD_FILE)))?.is_some())
+    if_present(fs::remove_file(state.join(RECORD_FILE)))?;
+    durable::sync_dir(state)
 }

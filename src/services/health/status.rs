@@ -196,6 +196,7 @@ impl HealthService {
         warnings.extend(self.members.refusal_warnings());
         warnings.extend(self.backups.list_problems());
         warnings.extend(self.backups.describe_waiting());
+        warnings.extend(self.rescue.list_warnings());
         warnings.extend(self.rule_switch.describe_old_members());
         warnings.extend(self.link_targets.describe_links_by_name());
         warnings.extend(self.read_only_warnings());

@@ -162,6 +162,12 @@ impl ReceiptService {
         answers.collect()
     }
 
+    /// Returns the heads of a volume that some of the connected members have now.
+    pub async fn ask_for_heads(&self, id: &VolumeName) -> Vec<Dot> {
+        let versions = self.ask(id, self.members.connected()).await.into_iter();
+        versions.flat_map(|(_, version)| version.heads).collect()
+    }
+
     fn note_answers(&self, id: &VolumeName, versions: Vec<(NodeId, PathVersion)>) {
         let mut all = lock(&self.answers);
         let answers = all.entry(id.clone()).or_default();

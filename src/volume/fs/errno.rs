@@ -59,6 +59,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         | VolumeError::ChangingTooFast(_)
         | VolumeError::Records(_)
         | VolumeError::PredatesPurge
+        | VolumeError::UndoesRescue
         | VolumeError::PushedName(_)
         | VolumeError::Busy(_)
         | VolumeError::Lease(_)

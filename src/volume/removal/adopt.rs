@@ -23,6 +23,7 @@ use cellfs_storage::git::objects::{CutStore, ObjectStore, RedactedStore};
 use super::HistoryRemover;
 use super::kept::KeptHistory;
 use super::purge::{ActivePurge, uncommitted};
+use super::rescue::RESCUED;
 use super::unfinished::RemovalWriter;
 use crate::VolumeResult;
 use crate::history::derive;
@@ -39,6 +40,8 @@ pub(super) struct RemovalCommit {
     pub(super) versions: BTreeSet<UnlistedVersion>,
     /// The heads that build on commits before the cut.
     pub(super) late: Vec<Oid>,
+    /// Whether the commit begins the volume's history in a cell that is brought back from a backup.
+    pub(super) marks_rescue: bool,
 }
 
 /// The two sides of a merge that [`HistoryRemover::admit_heads`] has committed.
@@ -214,10 +217,9 @@ impl HistoryRemover {
         let view = derive::derive_view(objects, &self.store.cache, heads)?;
         let removals = HistoryRemovals::read(&*view.stage, [view.state.refs])?;
         let mut work = RemovalCommit {
-            order: None,
             versions: endangered,
-            cut: None,
             late,
+            ..RemovalCommit::default()
         };
         // The points stay, but the new note must account for the commits that the old one did not
         // see.
@@ -262,6 +264,11 @@ impl HistoryRemover {
             let note = put_note(&stage, &kept.cut, kept.anchors(), tree, time_ms)?;
             markers.push(table.stored.replace_all(CUT, Some(note)));
             removed_objects = Arc::new(kept.removed_objects(removals));
+        }
+
+        if work.marks_rescue {
+            let note = self.put_rescue_note(&stage)?;
+            markers.push(table.stored.replace_all(RESCUED, Some(note)));
         }
 
         let mut effects = self.examine_late_heads(view, removals)?;

@@ -127,6 +127,15 @@ impl Volume {
         self.run_on_worker(|worker| worker.volume.remover.commit_findings(worker, versions))?
     }
 
+    /// Commits that this node has brought the volume back from a backup. No later purge or cut of the former cell is
+    /// admitted from then on.
+    ///
+    /// # Errors
+    /// Fails on an object store or journal error, without any effect.
+    pub fn commit_rescue(&self) -> VolumeResult<()> {
+        self.run_on_worker(|worker| worker.volume.remover.commit_rescue(worker))?
+    }
+
     /// Returns whether the repository has objects that a cut or purge removes.
     ///
     /// # Errors

@@ -44,7 +44,7 @@ impl HistoryRemover {
     ///
     /// # Errors
     /// Fails with [`VolumeError::PredatesPurge`] if the sender has yet to apply a purge, or if a
-    /// head lacks purged content that its author has written again.
+    /// head lacks purged content that its author has written again, or would undo a rescue.
     pub fn screen_heads(
         &self,
         objs: &dyn ObjectStore,
@@ -64,6 +64,7 @@ impl HistoryRemover {
             } else {
                 Arc::new(HistoryRemovals::read(objs, [head.state.refs])?)
             };
+            self.screen_rescue(objs, &view, head, &theirs)?;
             // If each side lacks a note of the other, one of them has to go first.
             if theirs
                 .notes()

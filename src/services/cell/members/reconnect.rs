@@ -174,7 +174,8 @@ impl MemberService {
             "--join names another cell than the one in {}",
             self.options.state.display()
         ))
-        .hint("use another state directory with --state DIR, or first run `cellfs node leave`")
+        .hint("use another state directory with --state DIR. To move this node with its files and backups, first run \
+             `cellfs node leave`, with --force if its cell is gone")
     }
 
     /// Replaces the background task, so that repeated commands do not add up.

@@ -4,6 +4,8 @@
 //! opens it there. The node is then a *guest*: it follows the commits and fetches the large files that
 //! are read, but it owns no copies and counts for no consistency level. Threads: any.
 
+use std::collections::BTreeMap;
+
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::MemberInfo;
@@ -28,6 +30,17 @@ pub struct VolumeHosts {
 }
 
 impl VolumeHosts {
+    /// Lists the words of `--nodes` that select these hosts. `names` has the names of the nodes by their ids.
+    #[must_use]
+    pub fn list_selection(&self, names: &BTreeMap<String, String>) -> Vec<String> {
+        let nodes = self
+            .nodes
+            .iter()
+            .map(|id| names.get(id).unwrap_or(id).clone());
+        let tags = self.tags.iter().map(|tag| format!("tag:{tag}"));
+        nodes.chain(tags).collect()
+    }
+
     /// Returns whether a node with these tags is a host.
     pub fn includes(&self, node: NodeId, tags: &[String]) -> bool {
         self.tags.iter().any(|tag| tags.contains(tag)) || self.nodes.contains(&node.to_string())

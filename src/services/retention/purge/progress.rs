@@ -268,7 +268,8 @@ impl PurgeTracker {
 
         // Read after the search, which misses an object as soon as its deletion has begun.
         let uncompacted = volume.remover().uncompacted_purges();
-        let has_unsearched_files = !volume.list_unsearched_dirs().is_empty();
+        let has_unsearched_files = !volume.list_unsearched_dirs().is_empty()
+            || self.backups.has_former_copy(volume.name());
         let of_part = |part: Oid| {
             let found = notes.iter().find(|(note, _)| *note == part);
             found.map_or(PurgeProgress::Pending, |(_, progress)| *progress)
