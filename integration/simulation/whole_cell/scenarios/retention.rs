@@ -137,3 +137,15 @@ fn a_cut_takes_a_small_file_from_the_disk_of_the_node_that_deleted_it() {
         assert!(!cell.scan(1).has_part_of(content));
     });
 }
+
+#[test]
+fn a_purge_spares_what_a_node_that_is_away_begins_in_its_directory() {
+    simulate(|cell| {
+        play(cell, "join n2 share; write n1 a/1 small; settle");
+        play(cell, "run-only n1; purge n1 a whole; run-only n2");
+        play(cell, "write n2 a/1 small; write n2 a/2 large; settle");
+        assert!(!cell.folder(1).exists("a/1") && cell.folder(1).exists("a/2"));
+        assert!(command(cell, 1, "volume purge").contains("held"));
+        play(cell, "accept n1 a; settle");
+    });
+}
