@@ -408,6 +408,8 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
         Ok(vec![VolumeScrubReport {
             damaged_packs: 0,
             repaired_packs: 0,
+            fetched_objects: 0,
+            missing_objects: 0,
             incomplete_files: 0,
             volume: "cell".to_owned(),
             bytes: 4_000_000_000,

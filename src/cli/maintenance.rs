@@ -71,6 +71,17 @@ pub(super) fn scrub(args: &OutputArgs) -> CommandResult<()> {
         )));
     }
 
+    if let missing @ 1.. = done
+        .iter()
+        .map(|report| report.missing_objects)
+        .sum::<u64>()
+    {
+        let objects = format_count(missing, "object", "objects");
+        let what = format!("this node has lost at least {objects} of small files and history");
+        return Err(CommandError::failed(what)
+            .hint("start a node that has the volume, and this node fetches them by itself"));
+    }
+
     let count_unrepaired = |report: &VolumeScrubReport| {
         report.incomplete_files + report.damaged_packs.saturating_sub(report.repaired_packs)
     };
@@ -98,6 +109,7 @@ fn print_scrub_reports(args: &OutputArgs, done: &[VolumeScrubReport]) -> Command
                 format_count(row.incomplete_files, "large file", "large files")
             }
             0 if row.damaged_packs > 0 => "packs".to_owned(),
+            0 if row.fetched_objects + row.missing_objects > 0 => "history".to_owned(),
             0 => "nothing".to_owned(),
             1 => "1 chunk, which was fetched again".to_owned(),
             n => format!("{n} chunks, which were fetched again"),
@@ -108,6 +120,14 @@ fn print_scrub_reports(args: &OutputArgs, done: &[VolumeScrubReport]) -> Command
             "volume {}: damaged packs of small files and history: {} found, {} repaired",
             report.volume, report.damaged_packs, report.repaired_packs
         ))?;
+    }
+    for report in done {
+        if let found @ 1.. = report.fetched_objects + report.missing_objects {
+            print_line(format!(
+                "volume {}: lost objects of small files and history: {found} found, {} fetched again",
+                report.volume, report.fetched_objects
+            ))?;
+        }
     }
     Ok(())
 }

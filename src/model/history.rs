@@ -244,7 +244,7 @@ impl VolumeHistory {
         if let Some(o) = stage.staged(&blob) {
             return Ok(o.data.len() as u64);
         }
-        match self.repo.size(&blob) {
+        match self.repo.size_of_needed(&blob) {
             Err(ObjectError::Purged(_)) => Ok(0),
             size => Ok(size?),
         }

@@ -344,6 +344,10 @@ async fn start_services(
     }
 
     let volume = open_all(node).await?;
+    // After `cellfs node restart` programs are waiting for their folders.
+    if !cellfs_control::restart::takes_over() {
+        node.replicas.scrub.await_damaged_volumes().await;
+    }
     // Take over inherited mounts early, because applications are blocked on the mounts.
     node.blocking(|n| {
         n.take_over_mounts();

@@ -1,8 +1,8 @@
 //! Keeps dated copies of all volumes, on a node that was started with `--backups`.
 //!
-//! `shelf` has the existing backups, which `store` writes and `damage` verifies. `schedule` decides when a backup is made and
-//! when it goes, and `guard` holds up deletions. `rules` words the cell's settings for a backup, and `rescue` founds a
-//! cell from one. `docs/dev/backups.md` has the design.
+//! `shelf` has the existing backups, which `store` writes and `damage` verifies, prompted by `scrub`. `schedule` decides
+//! when a backup is made and when it goes, and `guard` holds up deletions. `rules` words the cell's settings for a backup,
+//! and `rescue` founds a cell from one. `docs/dev/backups.md` has the design.
 //!
 //! Invariants: nothing that a member sends removes or changes a backup. A deletion waits until the latest backup has what
 //! it deletes. Tasks: one job.
@@ -47,6 +47,7 @@ mod problems;
 pub mod rescue;
 pub(crate) mod rules;
 mod schedule;
+mod scrub;
 mod shelf;
 mod store;
 
@@ -113,6 +114,7 @@ impl BackupService {
         self.gossip_period();
         if self.options.backups.is_some() {
             jobs.spawn_for("backups", self, Self::run);
+            jobs.spawn_for("scrub-backups", self, Self::scrub_backups);
         }
     }
 

@@ -11,6 +11,7 @@
 //! The API is synchronous. Only [`cut`] and [`patch`] start (scoped) threads. See
 //! `docs/dev/chunks.md` for formats and rejected alternatives.
 
+pub mod block_sums;
 pub mod cut;
 pub mod manifest;
 pub mod patch;

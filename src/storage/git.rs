@@ -8,6 +8,7 @@
 pub mod batch;
 pub mod check;
 pub mod closure;
+pub mod completion;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 pub mod gc;

@@ -588,8 +588,8 @@ impl LargeFiles {
         std::iter::from_fn(move || cursor.next(&mut get).map_err(Into::into).transpose())
     }
 
-    /// Reads up to `len` bytes of a large file at offset `at`. Fails with
-    /// [`VolumeError::ContentMissing`] if part of the range is not stored locally.
+    /// Reads and verifies up to `len` bytes of a large file at offset `at`. Fails with
+    /// [`VolumeError::ContentMissing`] if part of the range is damaged or not stored locally.
     pub fn read_large(&self, id: &Oid, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
         if let Some(s) = lock(&self.provisional).get(id).cloned() {
             return read_at(&*s.file()?, at, len.into());
@@ -599,14 +599,11 @@ impl LargeFiles {
         if at >= end {
             return Ok(Vec::new());
         }
-        if let Some(file) = &*read_lock(&k.file) {
-            return read_at(file, at, end - at);
+        let chunks = self.chunks()?;
+        if let Some(bytes) = self.read_from_container(&chunks, &k, at..end)? {
+            return Ok(bytes);
         }
 
-        let chunks = self.chunks()?;
-        if let Some(bytes) = self.with_container(&k, |f| read_at(f, at, end - at))? {
-            return bytes;
-        }
         // There is no complete container, so assemble the range from chunks.
         let mut out = Vec::new();
         let mut places = self.chunks_from(&k.head, at);
@@ -625,6 +622,33 @@ impl LargeFiles {
             out.extend_from_slice(part);
         }
         Ok(out)
+    }
+
+    /// Returns `None` if the file has no complete container, or if the read has found damage there.
+    fn read_from_container(
+        &self,
+        chunks: &ChunkStore,
+        k: &OpenLargeFile,
+        range: Range<u64>,
+    ) -> VolumeResult<Option<Vec<u8>>> {
+        if read_lock(&k.file).is_none() {
+            self.with_container(k, |_| ())?;
+        }
+        let bytes = match &*read_lock(&k.file) {
+            Some(file) => chunks.read_container(&k.head.sha256, &k.id, file, range)?,
+            None => return Ok(None),
+        };
+        if bytes.is_none() {
+            *write_lock(&k.file) = None;
+        }
+        Ok(bytes)
+    }
+
+    /// Returns whether a program may read the container of a large file past the node.
+    pub(crate) fn is_verified(&self, head: &Oid) -> VolumeResult<bool> {
+        Ok(self
+            .chunks()?
+            .is_verified(&self.manifest_head(head)?.sha256))
     }
 
     /// Runs `work` on the file's container, if complete and not being removed. A container with the
@@ -686,10 +710,6 @@ impl LargeFiles {
         }
         let k = self.open_large(id)?;
         let chunks = self.chunks()?;
-        let cloned = self.with_container(&k, |from| rustix::fs::ioctl_ficlone(to, from).is_ok())?;
-        if cloned == Some(true) {
-            return Ok(k.head.len);
-        }
         to.set_len(k.head.len)?;
         for p in self.chunks_from(&k.head, 0) {
             let p = p?;
@@ -716,6 +736,19 @@ impl LargeFiles {
     pub fn fetch_and_copy(&self, id: &Oid, to: &File) -> VolumeResult<u64> {
         self.fetch_all(id)?;
         self.retry_with_fetch(|| self.copy_large(id, to))
+    }
+
+    /// Like [`LargeFiles::fetch_and_copy`], but clones the container where the disk can. A clone is unverified, and so
+    /// suits only a writer, whose chunks [`container_check`] verifies.
+    pub(crate) fn copy_for_writer(&self, id: &Oid, to: &File) -> VolumeResult<()> {
+        self.fetch_all(id)?;
+        let clone = |from: &File| rustix::fs::ioctl_ficlone(to, from).is_ok();
+        let is_cloned = !lock(&self.provisional).contains_key(id)
+            && self.with_container(&*self.open_large(id)?, clone)? == Some(true);
+        if !is_cloned {
+            self.retry_with_fetch(|| self.copy_large(id, to))?;
+        }
+        Ok(())
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub mod backup_copy;
 pub(crate) mod disk_full;
+pub mod lost_objects;
 mod lost_overlays;
 pub mod offline;
 mod packed_overlays;

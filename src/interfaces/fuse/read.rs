@@ -31,6 +31,30 @@ impl FuseAdapter {
     ) {
         let ReadSource { ino, fh, owner } = source;
         let thread = RequestingThread::killable(thread);
+        let finish = move |this: &Self, read: FsResult<Vec<u8>>, reply: ReplyData| match read {
+            Ok(bytes) => {
+                this.shared
+                    .failed_reads
+                    .note_success(thread, ino, offset, size);
+                reply.data(&bytes);
+            }
+            Err(e) => {
+                this.shared.failed_reads.note_failure(thread, ino, offset);
+                reply.error(fail("read", ino, &e));
+            }
+        };
+
+        let lease = self.fs.lease_of(ino);
+        let is_under_lock =
+            matches!(lease, Ok(Some(_))) && self.fs.reads_under_lock(ino, fh, owner);
+        if lease.is_ok() && !is_under_lock && !self.fs.may_need_fetch(ino) {
+            // The repair of a damaged chunk waits for other nodes, which must not hold up other requests.
+            let read = self.fs.read_handle_at_once(ino, fh, offset, size);
+            if !matches!(read, Err(VolumeError::ContentMissing { .. })) {
+                return finish(self, read, reply);
+            }
+        }
+
         let answer = move |this: &Self, admitted: FsResult<()>| {
             // A file that another node has deleted stays readable.
             let admitted = admitted.or_else(|e| {
@@ -40,25 +64,13 @@ impl FuseAdapter {
                     Err(e)
                 }
             });
-            match admitted.and_then(|()| this.fs.read_handle(ino, fh, offset, size)) {
-                Ok(bytes) => {
-                    this.shared
-                        .failed_reads
-                        .note_success(thread, ino, offset, size);
-                    reply.data(&bytes);
-                }
-                Err(e) => {
-                    this.shared.failed_reads.note_failure(thread, ino, offset);
-                    reply.error(fail("read", ino, &e));
-                }
-            }
+            let read = admitted.and_then(|()| this.fs.read_handle(ino, fh, offset, size));
+            finish(this, read, reply);
         };
-        match self.fs.lease_of(ino) {
+        match lease {
             Err(error) => answer(self, Err(error)),
-            Ok(Some(_)) if self.fs.reads_under_lock(ino, fh, owner) => {
-                self.run_change(thread, ino, Some(ino), answer);
-            }
-            Ok(_) => self.run_or_defer(thread, ino, answer),
+            Ok(_) if is_under_lock => self.run_change(thread, ino, Some(ino), answer),
+            Ok(_) => self.defer(&self.shared.waiters, thread, answer),
         }
     }
 }

@@ -21,7 +21,7 @@ pub(super) struct BackupVerifier {
     intact_frames: HashSet<(u64, u32)>,
 }
 
-fn list_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn list_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = if_present(fs::read_dir(dir))?.into_iter().flatten();
     entries.map(|entry| Ok(entry?.path())).collect()
 }

@@ -9,6 +9,7 @@ pub mod awaited;
 pub mod commands;
 pub mod content_disk;
 mod created;
+mod damaged;
 pub mod git_setup;
 pub mod incoming_room;
 pub mod large_file_index;
@@ -95,6 +96,7 @@ pub(crate) struct VolumeTable {
     opening: Mutex<()>,
     /// Why volumes on disk could not be opened.
     open_failures: Mutex<BTreeMap<VolumeName, String>>,
+    damaged: damaged::DamagedVolumes,
     /// When this node first heard of each volume that it has not opened.
     announced: Mutex<BTreeMap<VolumeName, Instant>>,
     /// Signalled when commits or large files have arrived from other nodes.
@@ -213,6 +215,12 @@ impl VolumeService {
         let result = self.try_open(name, origin);
         let dir = self.dir().join(name.as_str());
         match result {
+            Err(failure) if dir.exists() && self.state.damaged.contains(name) => {
+                let remedy = damaged::describe_remedy(&dir);
+                let message = format!("{}; {remedy}", failure.what);
+                self.open_failures().insert(name.clone(), message);
+                Err(failure.hint(remedy))
+            }
             Err(failure) if dir.exists() => {
                 let message = format!(
                     "{}. Repair {}, then run: {}",
@@ -259,6 +267,7 @@ impl VolumeService {
             return Ok(v);
         }
         self.check_may_open(name)?;
+        self.state.damaged.refuse_during_repair(name)?;
         if self.all().len() >= VOLUMES_MAX {
             return Err(CommandError::failed(format!(
                 "this node has reached the limit of {VOLUMES_MAX} volumes"
@@ -293,8 +302,9 @@ impl VolumeService {
         name: &VolumeName,
     ) -> CommandResult<Arc<Volume>> {
         git_setup::sweep(&dir.join("git")).map_err(CommandError::failed)?;
-        let v = wiring
-            .open(dir, name)
+        let opened = wiring.open(dir, name);
+        self.state.damaged.note_attempt(name, opened.as_ref().err());
+        let v = opened
             .map_err(|e| CommandError::failed(format!("volume {name} cannot be opened: {e}")))?;
         if self.members.is_read_only {
             v.refuse_commits();

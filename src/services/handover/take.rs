@@ -84,11 +84,8 @@ impl ContentTaker {
                 .blocking(move |this| {
                     let journal = volume.journal();
                     journal.sync(journal.last()).map_err(CommandError::failed)?;
-                    if verifies {
-                        let packs = this.scrub.check_all_packs(&volume)?;
-                        if packs.damaged > packs.repaired {
-                            return Ok(CommitHolding::Damaged);
-                        }
+                    if verifies && !this.scrub.check_repository(&volume)?.is_whole() {
+                        return Ok(CommitHolding::Damaged);
                     }
                     // A handover that begins after this check passes the commits on.
                     Ok(if this.roles.is_going() {

@@ -76,7 +76,7 @@ impl PeerRequest for TakeOffer {
 pub(super) struct CommitsRequest {
     pub(super) volume: VolumeName,
     pub(super) heads: Vec<Dot>,
-    /// Whether the member is to verify and repair its packs first.
+    /// Whether the member is to verify, repair and complete its repository first.
     pub(super) verifies: bool,
 }
 

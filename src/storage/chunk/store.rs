@@ -7,8 +7,8 @@
 //!
 //! Invariants: data read by id hashes to the id. A damaged chunk is removed and reported once. Data
 //! stored before a successful [`ChunkStore::flush`] survives a power loss. The store stays
-//! consistent after any error. Direct reads of a container are unverified and rely on the checks
-//! made when filling, when scrubbing, and at the first read after a start.
+//! consistent after any error. Clients read a container through [`ChunkStore::read_container`], or
+//! directly while [`ChunkStore::is_verified`] holds.
 //!
 //! Memory: 48 bytes per chunk in a hash table with a load of 1/2 to 7/8, plus 48 bytes per
 //! container chunk: about 350 MB per TB. Opening reads only the indexes: 44 bytes per packed chunk
@@ -29,6 +29,7 @@ mod disk;
 mod flush;
 mod holes;
 mod loans;
+mod lost_files;
 mod maintenance;
 mod mend;
 mod pack;
@@ -36,6 +37,7 @@ pub mod partial;
 mod read;
 mod salvage;
 mod succession;
+mod verified;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::fs::File;
@@ -50,6 +52,7 @@ pub use maintenance::ContainerEviction;
 use pack::{ChunkIndexRecord, ChunkPack};
 pub use read::OpenedContainer;
 pub use salvage::ChunkSalvager;
+pub use verified::CHECK_LIFETIME;
 
 use cellfs_base::descriptors::cache_capacity;
 use cellfs_base::durable;
@@ -306,6 +309,7 @@ pub struct ChunkStore {
     filling: RwLock<()>,
     scrub: Mutex<Option<maintenance::ScrubCursor>>,
     damage: AtomicU64,
+    block_sums: verified::BlockSumCache,
     pack_bytes_max: u64,
     /// Set while backups link the packs.
     uses_only_packs: AtomicBool,
@@ -338,6 +342,7 @@ impl ChunkStore {
             filling: RwLock::default(),
             scrub: Mutex::default(),
             damage: AtomicU64::new(0),
+            block_sums: verified::BlockSumCache::default(),
             uses_only_packs: AtomicBool::new(false),
             pack_bytes_max,
         };
@@ -517,9 +522,9 @@ impl ChunkStore {
     }
 
     /// Makes the removal of damaged chunks durable. After a restart they would otherwise count as
-    /// intact, and a read of their container checks nothing.
+    /// intact. The cause may be a lost file, into which no chunk could be fetched again.
     fn record_damage(&self) {
-        if let Err(error) = self.flush() {
+        if let Err(error) = self.mend_lost_files().and_then(|()| self.flush()) {
             tracing::warn!(%error, "cannot record that chunks are damaged");
         }
     }

@@ -120,12 +120,18 @@ pub trait ObjectStore: Send + Sync {
         true
     }
 
+    /// Reports that the store lacks an object which a reader has relied on. Does not block.
+    fn report_missing(&self) {}
+
     /// Returns the content of an object of the given kind.
     ///
     /// # Errors
     /// Fails if the object is missing or of a different kind.
     fn get(&self, id: &Oid, kind: ObjectKind) -> Result<Arc<Vec<u8>>, ObjectError> {
-        let o = self.find(id)?.ok_or(ObjectError::Missing(*id))?;
+        let Some(o) = self.find(id)? else {
+            self.report_missing();
+            return Err(ObjectError::Missing(*id));
+        };
         if o.kind == kind {
             return Ok(o.data);
         }
@@ -298,6 +304,12 @@ impl ObjectStore for MemoryStore {
             .as_ref()
             .is_some_and(|base| base.hides_parent(child, parent))
     }
+
+    fn report_missing(&self) {
+        if let Some(base) = &self.base {
+            base.report_missing();
+        }
+    }
 }
 
 /// Reads from two stores in order.
@@ -333,6 +345,10 @@ impl ObjectStore for LayeredStore {
 
     fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {
         self.second.hides_parent(child, parent)
+    }
+
+    fn report_missing(&self) {
+        self.second.report_missing();
     }
 }
 

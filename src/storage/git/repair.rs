@@ -1,12 +1,13 @@
 //! Finds damaged packs by their checksums, and replaces them with intact ones.
 //!
 //! Invariant: a damaged pack is removed only after a durable pack holds every object of it, each
-//! checked against its id. Threads: any that may block.
+//! checked against its id. The exception is an unreadable object that no history needs. Threads: any that may block.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -40,6 +41,8 @@ pub(super) struct DamageAlarm {
     listener: OnceLock<Box<dyn Fn() + Send + Sync>>,
     state: Mutex<DamageAlarmState>,
     answered: Condvar,
+    /// Whether a reader has missed an object since the last [`BareRepo::take_missing_report`].
+    has_missed: AtomicBool,
 }
 
 #[derive(Default)]
@@ -50,6 +53,14 @@ struct DamageAlarmState {
 }
 
 impl DamageAlarm {
+    pub(super) fn report_missing(&self) {
+        if !self.has_missed.swap(true, Ordering::Relaxed)
+            && let Some(listener) = self.listener.get()
+        {
+            listener();
+        }
+    }
+
     /// Reports an unreadable object, waits for the repair, and returns the result of `retry`.
     pub(super) fn repair_and_retry<T, E>(
         &self,
@@ -77,9 +88,37 @@ impl DamageAlarm {
 }
 
 impl BareRepo {
-    /// Sets the function that starts [`Self::answer_readers`] on another thread.
+    /// Sets the function that starts [`Self::answer_readers`] on another thread. It also runs when a reader misses an
+    /// object.
     pub fn on_unreadable_object(&self, listener: impl Fn() + Send + Sync + 'static) {
         self.damage.listener.get_or_init(|| Box::new(listener));
+    }
+
+    /// Returns whether a reader has missed an object since the last call. The history need not name that object.
+    #[must_use]
+    pub fn take_missing_report(&self) -> bool {
+        self.damage.has_missed.swap(false, Ordering::Relaxed)
+    }
+
+    /// Notices the files of packs that have disappeared since the repository was opened. Their objects stay readable
+    /// from caches and open files until then, and would be lost at the next start.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn notice_lost_packs(&self) -> io::Result<()> {
+        // A pack that is being installed or removed lacks a partner too, so a lone file needs a second look.
+        if !list_lone_files(self.path())?.is_empty() {
+            let _no_repack = self.lock_packing();
+            index_lone_packs(self.path())?;
+            for path in list_lone_files(self.path())? {
+                if path.extension().is_some_and(|extension| extension == "idx") {
+                    self.replace_packs(|| remove(&path))?;
+                }
+            }
+        }
+        self.refresh();
+        self.forget_cached_objects();
+        Ok(())
     }
 
     /// Returns whether an object is stored but damaged, even after an attempt to repair it.
@@ -207,6 +246,54 @@ fn build_index(repo: &Path, pack: &Path, scratch: &Path) -> io::Result<PathBuf> 
     Ok(index)
 }
 
+/// Lists the packs without an index, and the indexes without a pack.
+fn list_lone_files(repo: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut lone = Vec::new();
+    for entry in std::fs::read_dir(repo.join("objects/pack"))? {
+        let entry = entry?;
+        let path = entry.path();
+        let partner = match path.extension().and_then(|extension| extension.to_str()) {
+            Some("pack") => path.with_extension("idx"),
+            Some("idx") => path.with_extension("pack"),
+            _ => continue,
+        };
+        if entry.file_name().to_string_lossy().starts_with("pack-") && !partner.exists() {
+            lone.push(path);
+        }
+    }
+    Ok(lone)
+}
+
+fn rebuild_index(repo: &Path, index: &Path) -> io::Result<()> {
+    std::fs::create_dir_all(repo.join("incoming"))?;
+    let scratch = tempfile::tempdir_in(repo.join("incoming"))?;
+    let rebuilt = build_index(repo, &index.with_extension("pack"), scratch.path())?;
+    durable::replace(index, &std::fs::read(rebuilt)?, 0o444)
+}
+
+/// Gives each intact pack without an index a new one.
+///
+/// Such a pack may be the only copy of its objects. If a crash has left it instead, it is complete or redundant, and so
+/// does no harm: a prune lists the files to delete beforehand.
+pub(super) fn index_lone_packs(repo: &Path) -> io::Result<()> {
+    for pack in list_lone_files(repo)? {
+        let is_pack = pack
+            .extension()
+            .is_some_and(|extension| extension == "pack");
+        if !is_pack || !has_checksum(&pack, &mut |_| ()).unwrap_or(false) {
+            continue;
+        }
+        let synced = File::open(&pack).and_then(|file| file.sync_all());
+        match synced.and_then(|()| rebuild_index(repo, &pack.with_extension("idx"))) {
+            Ok(()) => tracing::warn!(path = %pack.display(), "rebuilt the lost index of a pack"),
+            Err(error) => {
+                tracing::warn!(path = %pack.display(), %error, "cannot rebuild a lost index");
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Replaces the damaged indexes of small packs, before the repository is first read.
 ///
 /// A damaged index hides objects. The journal or a fetch can then bring the same pack again, under the same name, and
@@ -221,12 +308,7 @@ pub(super) fn rebuild_small_indexes(repo: &Path) -> io::Result<()> {
         if is_intact_index(&index) {
             continue;
         }
-        let rebuild = || {
-            let scratch = tempfile::tempdir_in(repo.join("incoming"))?;
-            let rebuilt = build_index(repo, &index.with_extension("pack"), scratch.path())?;
-            durable::replace(&index, &std::fs::read(rebuilt)?, 0o444)
-        };
-        match rebuild() {
+        match rebuild_index(repo, &index) {
             Ok(()) => {
                 tracing::warn!(path = %index.display(), "rebuilt the damaged index of a pack");
             }
@@ -275,6 +357,20 @@ pub fn repair_pack(
     index_path: &Path,
     fetch: &mut dyn FnMut(&Oid) -> Result<GitObject, String>,
 ) -> io::Result<()> {
+    repair_pack_without(repo, index_path, fetch, &|_| false)
+}
+
+/// Like [`repair_pack`], but gives up the unreadable objects that `can_spare` accepts. No other node need have an
+/// object that is in no history.
+///
+/// # Errors
+/// See [`repair_pack`].
+pub fn repair_pack_without(
+    repo: &BareRepo,
+    index_path: &Path,
+    fetch: &mut dyn FnMut(&Oid) -> Result<GitObject, String>,
+    can_spare: &dyn Fn(&Oid) -> bool,
+) -> io::Result<()> {
     let _guard = repo.lock_packing();
     if !index_path.exists() {
         return Ok(());
@@ -296,16 +392,21 @@ pub fn repair_pack(
     let pack = is_readable.then(|| gix_pack::data::File::at(&pack_path, Sha1));
     let bundle = pack.and_then(Result::ok).map(|pack| Bundle { pack, index });
     let mut cache = MemoryCappedHashmap::new(DELTA_CACHE_BYTES);
+    let mut salvage = |id: &Oid| {
+        // gix trusts its files, and can panic on a damaged pack.
+        let read = AssertUnwindSafe(|| read_object(bundle.as_ref()?, id, &mut cache));
+        let object = catch_unwind(read).ok().flatten();
+        object.filter(|object| id_of(object.kind, &object.data) == *id)
+    };
+    entries.retain(|(_, id)| !can_spare(id) || salvage(id).is_some());
+
     let count = u32::try_from(entries.len() + 1).map_err(io::Error::other)?;
     let mut writer = PackWriter::create(&repo.incoming_dir(), count)?;
     for (_, id) in &entries {
         let is_right = |object: &GitObject| id_of(object.kind, &object.data) == *id;
-        // gix trusts its files, and can panic on a damaged pack.
-        let salvage = AssertUnwindSafe(|| read_object(bundle.as_ref()?, id, &mut cache));
-        let salvaged = catch_unwind(salvage).ok().flatten();
         let spare = || find_in_other_packs(repo, index_path, id).filter(is_right);
         let unreadable = |why: &str| io::Error::other(format!("object {id} is unreadable: {why}"));
-        let object = match salvaged.filter(is_right).or_else(spare) {
+        let object = match salvage(id).or_else(spare) {
             Some(object) => object,
             None => match fetch(id).map_err(|why| unreadable(&why))? {
                 object if is_right(&object) => object,
@@ -378,6 +479,51 @@ mod tests {
             let repo = BareRepo::open(dir.path()).unwrap();
             assert_eq!(std::fs::read(&index).unwrap(), intact);
             assert!(repo.find(&id).unwrap().is_some());
+        }
+    }
+
+    /// Creates a repository with one pack of a blob. Returns the blob's id and the pack's index.
+    fn create_with_blob(path: &Path) -> (BareRepo, Oid, PathBuf) {
+        let repo = BareRepo::create(path).unwrap();
+        let blob = GitObject::new(ObjectKind::Blob, b"text".to_vec());
+        let id = id_of(blob.kind, &blob.data);
+        repo.flush(vec![(id, blob)]).unwrap();
+        let index = list_packs(&repo).unwrap().remove(0);
+        (repo, id, index)
+    }
+
+    #[test]
+    fn a_lost_index_is_rebuilt_and_a_lost_pack_is_noticed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (repo, id, index) = create_with_blob(dir.path());
+        std::fs::remove_file(&index).unwrap();
+        repo.notice_lost_packs().unwrap();
+        assert!(repo.find(&id).unwrap().is_some());
+
+        drop(repo);
+        std::fs::remove_file(&index).unwrap();
+        let repo = BareRepo::open(dir.path()).unwrap();
+        assert!(repo.find(&id).unwrap().is_some() && !repo.take_missing_report());
+
+        std::fs::remove_file(index.with_extension("pack")).unwrap();
+        repo.notice_lost_packs().unwrap();
+        assert!(!index.exists() && !repo.has(&id).unwrap());
+        assert!(repo.get(&id, ObjectKind::Blob).is_err() && repo.take_missing_report());
+    }
+
+    #[test]
+    fn only_an_unreadable_object_is_given_up() {
+        for is_emptied in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let (repo, id, index) = create_with_blob(dir.path());
+            drop(repo);
+            if is_emptied {
+                std::fs::remove_file(index.with_extension("pack")).unwrap();
+                std::fs::write(index.with_extension("pack"), b"").unwrap();
+            }
+            let repo = BareRepo::open(dir.path()).unwrap();
+            repair_pack_without(&repo, &index, &mut |_| Err(String::new()), &|_| true).unwrap();
+            assert_eq!(repo.has(&id).unwrap(), !is_emptied);
         }
     }
 

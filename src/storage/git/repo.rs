@@ -124,6 +124,7 @@ impl BareRepo {
     /// Fails on I/O errors.
     pub fn open(path: &Path) -> io::Result<Self> {
         super::prune::finish(path)?;
+        super::repair::index_lone_packs(path)?;
         sweep(&path.join("incoming"), &path.join("objects/pack"))?;
         super::repair::rebuild_small_indexes(path)?;
         let repo = Self::load(path, None)?;
@@ -267,6 +268,11 @@ impl BareRepo {
         self.prune_count.fetch_add(1, Ordering::SeqCst);
     }
 
+    /// Empties the cache of decoded objects, so that lookups tell what the packs have.
+    pub(super) fn forget_cached_objects(&self) {
+        *lock(&self.recent) = cache::ObjectCache::default();
+    }
+
     /// Frees the cached objects if they have hardly been used since the last call. Returns whether it did.
     pub fn release_idle_caches(&self) -> bool {
         let is_idle = lock(&self.recent).clear_if_idle();
@@ -367,6 +373,21 @@ impl BareRepo {
         if prune_count == self.prune_count() {
             recent.put(*id, object.clone());
         }
+    }
+
+    /// Like [`Self::size`], for an object that the repository must have.
+    ///
+    /// # Errors
+    /// Fails if the object is missing or unreadable.
+    pub fn size_of_needed(&self, id: &Oid) -> Result<u64, ObjectError> {
+        let size = self.size(id);
+        if matches!(
+            size,
+            Err(ObjectError::Missing(_) | ObjectError::Store { .. })
+        ) {
+            self.report_missing();
+        }
+        size
     }
 
     /// Returns the size of an object in bytes, reading only the header.
@@ -549,6 +570,10 @@ impl ObjectStore for BareRepo {
             purged @ Err(ObjectError::Purged(_)) => purged,
             found => found.or_else(|error| self.damage.repair_and_retry(id, read).ok_or(error)),
         }
+    }
+
+    fn report_missing(&self) {
+        self.damage.report_missing();
     }
 
     fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
+use cellfs_base::sync::lock;
 use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use cellfs_storage::git::repo::BareRepo;
 
@@ -39,6 +40,11 @@ impl ObjectStore for IntactObjects {
 }
 
 impl HistoryExport {
+    /// Makes the next export check which of its commits are still stored, and compute the others again.
+    pub fn forget_lost_objects(&self) {
+        *lock(&self.exporter) = None;
+    }
+
     /// Repeats the export of every commit that was exported before, and stores spares of the damaged objects. A repair
     /// of their packs then finds the spares. Returns whether there were any.
     ///

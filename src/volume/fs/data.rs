@@ -18,6 +18,7 @@ use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
 use crate::journal::JournalPatch;
+use crate::large::container_check::AbsentChunks;
 use crate::large::in_place::in_place_bytes_min;
 
 /// The bytes of a file that a call may change.
@@ -41,6 +42,16 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `IsDir`, or on a store error.
     pub fn read(&self, ino: InodeNumber, at: u64, len: u32) -> FsResult<Vec<u8>> {
+        self.read_content(ino, at, len, AbsentChunks::Fetch)
+    }
+
+    pub(super) fn read_content(
+        &self,
+        ino: InodeNumber,
+        at: u64,
+        len: u32,
+        absent: AbsentChunks,
+    ) -> FsResult<Vec<u8>> {
         let table = self.volume.lock();
         let data = match table.inode(ino)? {
             i if i.kind == FileKind::Dir => return Err(VolumeError::IsDir),
@@ -49,8 +60,11 @@ impl VolumeFs {
         let mask = table.databases.mask_of(ino);
         drop(table);
 
-        let large = self.volume.large_files();
-        let mut bytes = large.retry_with_fetch(|| self.volume.read(&data, at, len))?;
+        let read = || self.volume.read(&data, at, len);
+        let mut bytes = match absent {
+            AbsentChunks::Fetch => self.volume.large_files().retry_with_fetch(read)?,
+            AbsentChunks::Fail => read()?,
+        };
         if let Some(mask) = mask {
             mask.apply(at, &mut bytes);
         }

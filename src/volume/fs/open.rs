@@ -91,6 +91,14 @@ impl VolumeFs {
             access.passthrough &= table.lease_of(ino)?.is_none();
             if access.write {
                 table.waiting.note_writer(ino);
+            } else if table
+                .inode(ino)?
+                .data
+                .overlay()
+                .is_some_and(|file| file.is_frozen())
+            {
+                // A file that has just become a container is committed content, which the node verifies.
+                self.volume.release_overlay_if_clean(&mut table, ino);
             }
             let is_dirty = table.is_dirty(ino);
             let writes = &table.uncommitted;
@@ -317,6 +325,7 @@ impl VolumeFs {
                     !access.write && descriptors::may_pin()
                 } else {
                     self.volume.has_cache_file(id)
+                        && (access.write || self.volume.blobs.is_verified(id))
                 };
                 let copy = ready.copy_of(&i.data);
                 let copy = copy.filter(|s| !(access.write && s.is_frozen()));
@@ -350,7 +359,10 @@ impl VolumeFs {
                 self.volume.move_cache_to_overlay(id)?
             }
             InodeContent::Blob { id, .. } if !write => {
-                let why = "passthrough on a container that is incomplete or in use";
+                let why = "passthrough on a container that is unverified, incomplete or in use";
+                if !self.volume.large.is_verified(id)? {
+                    return Err(VolumeError::Unsupported(why));
+                }
                 let found = self.volume.claim_container(id)?;
                 found.ok_or(VolumeError::Unsupported(why))?
             }

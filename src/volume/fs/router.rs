@@ -19,6 +19,7 @@ use super::{
 };
 use crate::error::VolumeError;
 use crate::inodes::inode::InodeNumber;
+use crate::large::container_check::AbsentChunks;
 use crate::local::{LocalParent, is_local_inode};
 
 /// The part of a folder that serves an inode.
@@ -244,6 +245,24 @@ impl VolumeFs {
             Virtual(tree) => tree.read(ino, handle, at, len),
             Local => self.local_read(ino, at, len),
             Table => self.read(ino, at, len),
+        })
+    }
+
+    /// Like [`VolumeFs::read_handle`], but does not wait for the repair of a chunk that turns out to be damaged.
+    ///
+    /// # Errors
+    /// Fails with [`VolumeError::ContentMissing`] in that case.
+    pub fn read_handle_at_once(
+        &self,
+        ino: InodeNumber,
+        handle: u64,
+        at: u64,
+        len: u32,
+    ) -> FsResult<Vec<u8>> {
+        self.with_rerouting(ino, || match self.route(ino) {
+            Virtual(tree) => tree.read(ino, handle, at, len),
+            Local => self.local_read(ino, at, len),
+            Table => self.read_content(ino, at, len, AbsentChunks::Fail),
         })
     }
 

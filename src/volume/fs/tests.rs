@@ -53,6 +53,7 @@ mod snapshots;
 mod stores;
 mod tenures;
 mod trash;
+mod verified_reads;
 mod whole_versions;
 
 #[derive(Default)]

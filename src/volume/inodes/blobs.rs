@@ -1,7 +1,8 @@
 //! Reads file content and manages overlay files. Small blobs are cached in memory, and larger blobs
 //! as files under `cache/`.
 //!
-//! Invariants: `cache/` can be emptied at any time while the node is stopped. An overlay file is
+//! Invariants: a cache file is compared with its blob before the first read, and each read verifies what it returns.
+//! `cache/` can be emptied at any time while the node is stopped. An overlay file is
 //! deleted only after the last reference is dropped and the journal is synced. An overlay file
 //! still referenced at shutdown stays for the next start.
 
@@ -14,14 +15,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
+use cellfs_base::clock;
 use cellfs_base::descriptors::{cache_capacity, open_with_eviction};
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::if_present;
 use cellfs_base::sync::lock;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::PACKED_BYTES_MAX;
+use cellfs_storage::chunk::block_sums::BlockSums;
 use cellfs_storage::chunk::cut::KnownChunks;
 use cellfs_storage::chunk::patch;
+use cellfs_storage::chunk::store::CHECK_LIFETIME;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use lru::LruCache;
 
@@ -41,15 +45,26 @@ pub(crate) const OVERLAYS_KEPT_MAX: usize = 32;
 pub(crate) const OVERLAY_KEPT: Duration = Duration::from_secs(5);
 /// Number of blobs of up to `LARGE_BYTES` cached in memory: at most 32 MiB in total.
 const MEMORY_MAX: NonZeroUsize = NonZeroUsize::new(32).expect("not zero");
+/// Number of remembered checks of cache files.
+const CHECKS_MAX: NonZeroUsize = NonZeroUsize::new(2 * OPEN_MAX).expect("not zero");
 
 /// How much of a large file is read at a time.
 const READ_BYTES: u32 = 1 << 20;
+
+/// The last comparison of a cache file with its blob.
+#[derive(Debug)]
+struct CacheFileCheck {
+    since_boot: Duration,
+    sums: BlockSums,
+}
 
 /// The blob caches and the registry of overlay files. See the module documentation.
 #[derive(Debug)]
 pub struct BlobCache {
     dir: PathBuf,
     open: Mutex<LruCache<Oid, (Arc<File>, u64)>>,
+    /// These outlast a reader's passthrough, during which a cache file is an overlay file.
+    checks: Mutex<LruCache<Oid, Arc<CacheFileCheck>>>,
     memory: Mutex<LruCache<Oid, Arc<Vec<u8>>>>,
     /// The overlay files of the current run that exist on disk.
     overlays: Mutex<BTreeMap<u64, Weak<OverlayFile>>>,
@@ -73,10 +88,21 @@ impl BlobCache {
         Ok(Self {
             dir: dir.to_owned(),
             open: Mutex::new(descriptor_cache(OPEN_MAX)),
+            checks: Mutex::new(LruCache::new(CHECKS_MAX)),
             memory: Mutex::new(LruCache::new(MEMORY_MAX)),
             overlays: Mutex::default(),
             orphans: Mutex::default(),
         })
+    }
+
+    fn find_recent_check(&self, id: &Oid) -> Option<Arc<CacheFileCheck>> {
+        let check = lock(&self.checks).get(id).cloned()?;
+        (clock::since_boot().saturating_sub(check.since_boot) < CHECK_LIFETIME).then_some(check)
+    }
+
+    /// Returns whether a program may read the cache file of a blob past the node.
+    pub(crate) fn is_verified(&self, id: &Oid) -> bool {
+        self.find_recent_check(id).is_some()
     }
 }
 
@@ -135,7 +161,7 @@ impl Volume {
                 self.large.read_large(id, at, len)
             }
             InodeContent::Blob { id, len: size, .. } if *size > LARGE_BYTES => {
-                read_at(&*self.open_cache_file(id)?, at, want)
+                self.read_cache_file(id, at, len)
             }
             InodeContent::Blob { id, .. } => Ok(copy_range(&self.read_small_blob(id)?, at, len)),
         }
@@ -173,21 +199,46 @@ impl Volume {
         lock(&self.blobs.open)
     }
 
-    /// Returns the cache file of a blob, creating the file if needed.
-    fn open_cache_file(&self, id: &Oid) -> VolumeResult<Arc<File>> {
-        if let Some((f, _)) = self.lock_cache_files().get(id) {
-            return Ok(f.clone());
+    fn read_cache_file(&self, id: &Oid, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
+        let file = self
+            .lock_cache_files()
+            .get(id)
+            .map(|(file, _)| file.clone());
+        let mut bytes = Vec::new();
+        if let Some((file, check)) = file.zip(self.blobs.find_recent_check(id))
+            && check
+                .sums
+                .read(&file, 0, at..at.saturating_add(len.into()), &mut bytes)
+        {
+            return Ok(bytes);
         }
-        let path = self.blobs.dir.join(id.to_string());
+        Ok(copy_range(&self.renew_cache_file(id)?, at, len))
+    }
+
+    /// Writes the cache file of a blob, unless an intact one exists. Returns the blob.
+    fn renew_cache_file(&self, id: &Oid) -> VolumeResult<Arc<Vec<u8>>> {
         let bytes = self.repo.get(id, ObjectKind::Blob)?;
-        let mut t = tempfile::NamedTempFile::new_in(&self.blobs.dir)?;
-        t.write_all(&bytes)?;
-        let mut all = self.lock_cache_files();
-        if let Some((f, _)) = all.get(id) {
-            return Ok(f.clone());
+        let len = bytes.len() as u64;
+        let check = CacheFileCheck {
+            since_boot: clock::since_boot(),
+            sums: BlockSums::of(&bytes),
+        };
+
+        let old = self
+            .lock_cache_files()
+            .get(id)
+            .map(|(file, _)| file.clone());
+        if !old.is_some_and(|file| read_at(&file, 0, len).is_ok_and(|found| found == *bytes)) {
+            lock(&self.blobs.checks).pop(id);
+            let path = self.blobs.dir.join(id.to_string());
+            let mut new = tempfile::NamedTempFile::new_in(&self.blobs.dir)?;
+            new.write_all(&bytes)?;
+            let mut all = self.lock_cache_files();
+            new.persist(&path).map_err(|e| e.error)?;
+            self.register_cache_file(&mut all, *id, &path, len)?;
         }
-        t.persist(&path).map_err(|e| e.error)?;
-        self.register_cache_file(&mut all, *id, &path, bytes.len() as u64)
+        lock(&self.blobs.checks).put(*id, Arc::new(check));
+        Ok(bytes)
     }
 
     /// Registers a cache file and evicts the least recently used files over the limits.
@@ -197,9 +248,9 @@ impl Volume {
         id: Oid,
         path: &Path,
         len: u64,
-    ) -> VolumeResult<Arc<File>> {
-        let f = Arc::new(File::open(path)?);
-        let pushed_out = all.push(id, (f.clone(), len)).map(|(old, _)| old);
+    ) -> VolumeResult<()> {
+        let file = Arc::new(File::open(path)?);
+        let pushed_out = all.push(id, (file, len)).map(|(old, _)| old);
         let mut gone = Vec::from_iter(pushed_out.filter(|old| *old != id));
         let mut sum: u64 = all.iter().map(|(_, (_, len))| len).sum();
         while sum > CACHED_BYTES_MAX
@@ -213,7 +264,7 @@ impl Volume {
             // Current readers keep a valid descriptor.
             fs::remove_file(self.blobs.dir.join(old.to_string()))?;
         }
-        Ok(f)
+        Ok(())
     }
 
     /// Drops blobs from the caches in memory and on the disk.
@@ -239,7 +290,9 @@ impl Volume {
 
     /// Turns a blob's cache file into an overlay file, owned by a single inode.
     pub(crate) fn move_cache_to_overlay(&self, id: &Oid) -> VolumeResult<Arc<OverlayFile>> {
-        self.open_cache_file(id)?;
+        if !(self.has_cache_file(id) && self.blobs.is_verified(id)) {
+            self.renew_cache_file(id)?;
+        }
         let from = self.blobs.dir.join(id.to_string());
         let number = self.next_overlay_number();
         let mut all = self.lock_cache_files();
@@ -292,7 +345,7 @@ impl Volume {
         let overlay = self.adopt_overlay(OverlayFile::create(&self.overlay_dir(), number)?);
         let to = overlay.writer()?;
         if let Some(head) = data.manifest() {
-            self.large.fetch_and_copy(&head, &to)?;
+            self.large.copy_for_writer(&head, &to)?;
             let known = KnownChunks::new(&self.large.list_chunks(&head)?);
             overlay.record.start_from(head, known);
             to.set_len(data.len())?;

@@ -335,7 +335,11 @@ impl InodeTable {
         if let Some(o) = self.view.stage.staged(&id) {
             return Ok(InodeContent::Memory(o.data));
         }
-        Ok(InodeContent::stored(s.kind, id, cx.repo.size(&id)?))
+        Ok(InodeContent::stored(
+            s.kind,
+            id,
+            cx.repo.size_of_needed(&id)?,
+        ))
     }
 
     /// Updates a name to match the view, and appends the required invalidations to `out`.

@@ -15,7 +15,9 @@ impl LargeFiles {
     pub fn missing_chunks(&self, head: &Oid, limit: usize) -> VolumeResult<Vec<PositionedChunk>> {
         let k = self.open_large(head)?;
         let chunks = self.chunks()?;
-        if let Some(container) = chunks.container_matching(&k.head.sha256, head)?
+        // Opening the container shows that its file is still there.
+        if chunks.has_complete_container(&k.head.sha256, head)?
+            && let Some(container) = chunks.container_matching(&k.head.sha256, head)?
             && container.is_complete
         {
             return Ok(Vec::new());
@@ -25,8 +27,8 @@ impl LargeFiles {
         missing.take(limit).collect()
     }
 
-    /// Returns whether no chunk of a large file is known to be missing. Unlike [`Self::missing_chunks`], this verifies
-    /// no container, so a pass over a library does not read the library.
+    /// Returns whether no chunk of a large file is known to be missing. Unlike [`Self::missing_chunks`], this opens
+    /// no container, and counts as no use of it.
     ///
     /// # Errors
     /// Fails on a store error.

@@ -9,6 +9,7 @@ use cellfs_base::clock;
 use cellfs_base::damage_notes::DamageNotes;
 
 use super::disk_full;
+use super::lost_objects::require_latest_heads;
 use super::recover::temporary::keep_temporary_files_local;
 use super::recover::{
     PreviousRunState, finish, read_head_refs, restore_objects, uncommitted_files,
@@ -44,6 +45,10 @@ pub(crate) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         recovered: found,
     };
     restore_objects(volume, &left.recovered)?;
+    // Damage in the journal can take the objects of a commit, and has its own note.
+    if left.recovered.damage.is_none() {
+        require_latest_heads(&volume.store.commit_context(), &left.replay_input())?;
+    }
     super::lost_overlays::note_lost_overlays(volume, &left)?;
     set_damaged_edits_aside(volume, &left)?;
     // A node must start on a full disk too.

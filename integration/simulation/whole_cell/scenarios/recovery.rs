@@ -1,6 +1,7 @@
-//! What a node recovers from its journal after a kill.
+//! What a node recovers from its journal after a kill, and from the members after the loss of its packs.
 
-use super::{play, simulate};
+use super::super::damage::list_files;
+use super::{command, play, simulate};
 
 #[test]
 fn an_uncommitted_edit_replaces_its_base_after_a_cut_has_removed_the_last_own_commit() {
@@ -23,5 +24,34 @@ fn an_uncommitted_edit_replaces_its_base_after_a_cut_has_removed_the_last_own_co
         for node in [1, 2] {
             assert!(!cell.log(node).contains("whose commit is missing"));
         }
+    });
+}
+
+#[test]
+fn lost_packs_come_back_without_what_was_cut_or_purged() {
+    simulate(|cell| {
+        play(
+            cell,
+            "join n2 share; write n1 top small; add n1 large command",
+        );
+        let rounds = [
+            "write n1 a/1 large; write n2 a/1 small",
+            "write n1 a/2 small; settle; purge n1 top whole",
+            "policy n1 second+history; write n1 a/2 small; write n1 a/2 small; settle; gc n1; gc n2",
+        ];
+        for steps in rounds {
+            // A start moves the objects of the journal into a pack.
+            play(
+                cell,
+                &format!("{steps}; settle; stop n1; start n1; stop n1"),
+            );
+            for path in list_files(&cell.state(1).join("volumes/cell/git/objects/pack")) {
+                std::fs::remove_file(path).expect("removed");
+            }
+            play(cell, "start n1");
+            command(cell, 1, "node scrub");
+            play(cell, "settle");
+        }
+        play(cell, "leave n2");
     });
 }

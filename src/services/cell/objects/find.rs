@@ -179,7 +179,7 @@ impl ObjectService {
             index.fetch_and_verify(&head).map_err(error_text)?;
             Ok(index.open_chunked(&head))
         };
-        let fetched = self.ask_members(volume, id, take).await;
+        let fetched = self.ask_members(volume.name(), id, take).await;
         fetched.map_err(|why| not_found_error(&id, volume, &format!("{before}{why}")))
     }
 
@@ -211,12 +211,16 @@ impl ObjectService {
         let id = Cid::File(sha256.0);
         let v = volume.clone();
         let take = move |response| accept(receive_manifest(&v, sha256, response)?);
-        let fetched = self.ask_members(volume, id, take).await;
+        let fetched = self.ask_members(volume.name(), id, take).await;
         fetched.map_err(|why| not_found_error(&id, volume, &why))
     }
 
     /// Gets a git object from any connected member, and checks it against its id.
-    pub async fn fetch_git_object(&self, volume: &Volume, id: Oid) -> Result<GitObject, String> {
+    pub async fn fetch_git_object(
+        &self,
+        volume: &VolumeName,
+        id: Oid,
+    ) -> Result<GitObject, String> {
         let take = move |response| receive_object(&id, response);
         self.ask_members(volume, Cid::Git(id), take).await
     }
@@ -233,7 +237,7 @@ impl ObjectService {
                 is_here: true,
             });
         }
-        let fetched = self.fetch_git_object(volume, id).await;
+        let fetched = self.fetch_git_object(volume.name(), id).await;
         let object = fetched.map_err(|why| not_found_error(&Cid::Git(id), volume, &why))?;
         Ok(FoundGitObject {
             object,
@@ -245,7 +249,7 @@ impl ObjectService {
     /// lists the members' failures. `take` may block.
     async fn ask_members<T: Send + 'static>(
         &self,
-        volume: &Volume,
+        volume: &VolumeName,
         id: Cid,
         take: impl Fn(FindResponse) -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<T, String> {
@@ -257,7 +261,7 @@ impl ObjectService {
             return Err("no other node is connected".to_owned());
         }
 
-        let volume = volume.name().clone();
+        let volume = volume.clone();
         let request = &FindRequest { volume, id };
         let ask = |peer| limit_silence(FindRequest::TIMEOUT, send_request(peers, peer, request));
         let mut answers = FanOut::new(connected.into_iter().map(|(peer, _)| peer), ask);

@@ -229,6 +229,14 @@ impl LargeFileIndex {
         all.map(|h| id_of(ObjectKind::Blob, &h.encode())).collect()
     }
 
+    /// Returns the ids of the head and the top node of each manifest whose head `is_wanted` accepts. The repository
+    /// need not have them.
+    pub fn list_manifest_roots(&self, is_wanted: impl Fn(&Oid) -> bool) -> Vec<Oid> {
+        let known = Vec::from_iter(self.heads().known.values().flatten().copied());
+        let roots = known.iter().map(|head| [head_id(head), head.top]);
+        roots.filter(|[id, _]| is_wanted(id)).flatten().collect()
+    }
+
     /// Returns the ids of the manifest heads that claim a SHA-256.
     pub fn heads_of(&self, sha256: &Sha256) -> Vec<Oid> {
         let heads = self.heads();

@@ -264,6 +264,12 @@ impl PromiseService {
         let mut sound = v.as_deref().is_some_and(is_retained) && !self.roles.is_going();
         // A draining node's disk may be thrown away next.
         let is_verified = self.promise_book.is_verified(file) && !self.roles.is_draining(peer);
+        if let Some(v) = v.as_deref().filter(|_| sound && is_verified) {
+            // A whole file may have disappeared since the last reading.
+            sound = v
+                .chunks()
+                .is_ok_and(|chunks| chunks.mend_lost_files().is_ok());
+        }
         if let Some(v) = v.as_deref().filter(|_| sound && !is_verified) {
             let checked = verify_copy(v, &file.1);
             sound = *checked.as_ref().unwrap_or(&false);

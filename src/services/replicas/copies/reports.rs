@@ -108,6 +108,12 @@ pub struct VolumeScrubReport {
     /// Number of those packs that were replaced with intact ones.
     #[serde(default)]
     pub repaired_packs: u64,
+    /// Number of lost objects of small files and history that were fetched again.
+    #[serde(default)]
+    pub fetched_objects: u64,
+    /// Number of such objects that are known to be still lost.
+    #[serde(default)]
+    pub missing_objects: u64,
     /// Number of large files that this node keeps, and that still lack chunks.
     #[serde(default)]
     pub incomplete_files: u64,

@@ -3,6 +3,7 @@
 //! Invariant: a damaged chunk is marked as missing before the repair starts, so the node never
 //! advertises the chunk. Tasks: a single task, reading in small steps on a blocking thread.
 
+mod history;
 mod packs;
 
 use std::collections::{BTreeMap, HashSet};
@@ -30,7 +31,7 @@ use crate::objects::catalog::ObjectFate;
 use crate::volumes::VolumeService;
 
 /// Interval between scrub steps.
-const STEP_INTERVAL: Duration = Duration::from_secs(60);
+pub const STEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Target duration of a full pass, subject to `STEP_BYTES_RANGE`.
 const FULL_PASS: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Minimum and maximum bytes per background step.
@@ -58,8 +59,12 @@ cellfs_base::opaque_debug!(ScrubService);
 #[derive(Debug, Default)]
 pub(crate) struct PackScrubber {
     volumes: Mutex<BTreeMap<VolumeName, PackScrubState>>,
-    /// Signalled when a read has hit a damaged object.
+    /// Signalled when a read has hit a damaged object, or has missed one.
     pub(crate) read_failed: Arc<Notify>,
+    /// Signalled when a history may be incomplete.
+    walk_requested: Notify,
+    /// Held while a volume that does not open is repaired.
+    reopening: Mutex<()>,
     /// The repairs of packs and of chunks since the start.
     repairs: AtomicU64,
 }
@@ -74,10 +79,16 @@ struct PackScrubState {
     repaired: u64,
     /// The packs that are still damaged, with the reason.
     damaged: BTreeMap<PathBuf, String>,
+    walks: history::WalkSchedule,
+    /// The number of lost objects that were fetched again.
+    fetched: u64,
+    /// Why the last walk could not complete the history.
+    incomplete: Option<String>,
 }
 
 /// Returns the bytes that a background step reads of a store with `total` bytes.
-fn step_bytes(total: u64) -> u64 {
+#[must_use]
+pub fn step_bytes(total: u64) -> u64 {
     let (least, most) = STEP_BYTES_RANGE;
     (total.saturating_mul(STEP_INTERVAL.as_secs()) / FULL_PASS.as_secs()).clamp(least, most)
 }
@@ -101,6 +112,7 @@ pub(crate) fn start(service: &Arc<ScrubService>, jobs: &Jobs) {
     jobs.spawn_for("scrub-chunks", service, check_chunks);
     jobs.spawn_for("scrub-packs", service, ScrubService::check_packs);
     jobs.spawn_for("repair-packs", service, ScrubService::repair_packs);
+    jobs.spawn_for("scrub-history", service, ScrubService::check_histories);
 }
 
 async fn check_chunks(service: Arc<ScrubService>) {
@@ -192,6 +204,7 @@ impl ScrubService {
 
     /// Verifies the content of every volume. Blocking.
     pub(crate) fn scrub_all(&self) -> CommandResult<Vec<VolumeScrubReport>> {
+        self.open_damaged_volumes();
         let volumes = self.volumes.all();
         volumes.iter().map(|v| Ok(self.scrub_volume(v)?)).collect()
     }
@@ -199,8 +212,11 @@ impl ScrubService {
     fn scrub_volume(&self, v: &Arc<Volume>) -> VolumeResult<VolumeScrubReport> {
         let begin = Instant::now();
         // Packs come first, because they hold the manifests.
-        let packs = self.check_all_packs(v)?;
-        let ChunkCheckCounts { bytes, damaged } = if v.large_files().has_chunks() {
+        let packs = self.check_repository(v)?;
+        // The whole chunk store may be lost.
+        let large = v.large_files();
+        let has_content = large.has_chunks() || !large.retained_files().is_empty();
+        let ChunkCheckCounts { bytes, damaged } = if has_content {
             self.scrub_chunks(v)?
         } else {
             ChunkCheckCounts::default()
@@ -211,6 +227,8 @@ impl ScrubService {
             damaged,
             damaged_packs: packs.damaged,
             repaired_packs: packs.repaired,
+            fetched_objects: packs.fetched_objects,
+            missing_objects: packs.missing_objects,
             incomplete_files: self.await_repairs(v),
             seconds: begin.elapsed().as_secs_f64(),
         })

@@ -14,6 +14,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::{crc, format};
 
 use super::disk;
+use super::verified::ContainerChecks;
 use crate::chunk::manifest::PositionedChunk;
 use crate::chunk::{
     CHUNK_BYTES_MAX, ChunkId, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256, take, take_u32,
@@ -23,8 +24,6 @@ const MAGIC: &[u8; 8] = b"cellfsC1";
 const _: () = assert!(MAGIC[7] == b'0' + format::CHUNKS);
 const HEAD_BYTES: usize = 52;
 const MARK_BYTES: usize = 16;
-/// Verifying a file up to this size delays its first read too little to notice.
-const ALWAYS_VERIFIED_BYTES_MAX: u64 = 16 << 20;
 
 /// Which chunks a new sidecar marks as present.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -114,9 +113,8 @@ pub(super) struct ChunkContainer {
     pub(super) evicting: bool,
     /// A program writes to the data file, so only the present chunks may be read.
     pub(super) is_lent: bool,
-    /// The data is from an earlier run, and is to be verified before a program reads it directly.
-    pub(super) awaits_check: bool,
-    /// Whether the data file has changed behind the marks, so that they count only after that check.
+    pub(super) checks: ContainerChecks,
+    /// Whether the data file has changed behind the marks, so that they count only after all chunks were read.
     pub(super) was_written: bool,
     /// Id of the manifest head for the chunk list, computed lazily.
     pub(super) head: Option<Oid>,
@@ -144,7 +142,7 @@ impl ChunkContainer {
             sync_failures: 0,
             evicting: false,
             is_lent: false,
-            awaits_check: false,
+            checks: ContainerChecks::default(),
             was_written: false,
             head: None,
         }
@@ -171,6 +169,7 @@ impl ChunkContainer {
             return;
         }
         self.present_bits[index as usize / 64] ^= 1 << (index % 64);
+        self.checks.remove(index);
         if present {
             self.count += 1;
             self.bytes += u64::from(chunk.len);
@@ -191,7 +190,6 @@ impl ChunkContainer {
             }
         }
         self.was_written = true;
-        self.awaits_check = true;
     }
 
     /// Lists all chunks, present or not.
@@ -364,9 +362,7 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<ChunkContainer>> {
         };
         let data_file = fs::metadata(&data)?;
         // The store changes the sidecar after the data, so a later write is that of another program.
-        let was_written = data_file.modified()? > fs::metadata(&sidecar)?.modified()?;
-        c.was_written = was_written;
-        c.awaits_check = was_written || c.len <= ALWAYS_VERIFIED_BYTES_MAX;
+        c.was_written = data_file.modified()? > fs::metadata(&sidecar)?.modified()?;
         let beside = disk::open(&sidecar)?;
         if c.sidecar_len < read.len() as u64 {
             disk::set_len(&sidecar, &beside, c.sidecar_len)?;

@@ -10,6 +10,7 @@ use cellfs_base::sync::read_lock;
 
 use super::container::{self, ChunkContainer, InitialPresence};
 use super::pack::ChunkIndexRecord;
+use super::verified::ContainerChecks;
 use super::{
     ChunkError, ChunkLocation, ChunkStore, ChunkTable, OPEN_FILES_MAX, disk, io_error, pack,
 };
@@ -463,7 +464,10 @@ impl ChunkStore {
         }
 
         let mut t = self.table();
-        t.containers.entry(slot).and_modify(|c| c.is_lent = false);
+        t.containers.entry(slot).and_modify(|c| {
+            c.is_lent = false;
+            c.checks = ContainerChecks::default();
+        });
         let Some(c) = t.containers.get(&slot) else {
             return Ok(());
         };

@@ -76,13 +76,27 @@ impl ScrubCursor {
 }
 
 /// A stored chunk awaiting verification.
-struct ScrubItem {
-    id: ChunkId,
-    location: ChunkLocation,
+pub(super) struct ScrubItem {
+    pub(super) id: ChunkId,
+    pub(super) location: ChunkLocation,
     container: Option<Sha256>,
-    at: u64,
-    len: u32,
+    pub(super) at: u64,
+    pub(super) len: u32,
     after: ScrubCursor,
+}
+
+impl ScrubItem {
+    pub(super) fn in_container(slot: u32, container: &ChunkContainer, index: u32) -> Self {
+        let (chunk, at) = container.chunks[index as usize];
+        Self {
+            id: chunk.id,
+            location: ChunkLocation::Container { slot, index },
+            container: Some(container.sha256),
+            at,
+            len: chunk.len,
+            after: ScrubCursor::Container(container.sha256, index + 1),
+        }
+    }
 }
 
 impl ChunkStore {
@@ -361,6 +375,10 @@ impl ChunkStore {
             let text = std::fs::read_to_string(&path).unwrap_or_default();
             ScrubCursor::parse(&text).unwrap_or(ScrubCursor::START)
         });
+        if cursor == ScrubCursor::START {
+            self.mend_lost_files()?;
+        }
+
         let mut out = ChunkScrubResult::default();
         let mut result = Ok(());
         'read: while out.bytes < budget_bytes {
@@ -373,9 +391,13 @@ impl ChunkStore {
                 if out.bytes >= budget_bytes {
                     break 'read;
                 }
-                if let Err(e) = self.scrub_chunk(&d, &mut out) {
-                    result = Err(io_error("scrub chunks")(e));
-                    break 'read;
+                match self.scrub_chunk(&d, &mut out) {
+                    Ok(Some(_)) => self.note_check(d.location),
+                    Ok(None) => {}
+                    Err(e) => {
+                        result = Err(io_error("scrub chunks")(e));
+                        break 'read;
+                    }
                 }
                 cursor = d.after;
             }
@@ -418,10 +440,10 @@ impl ChunkStore {
         Some((due, ScrubCursor::Container(c.sha256, c.total())))
     }
 
-    /// Verifies a complete container that awaits its check. Damaged chunks count as missing afterwards.
-    pub(super) fn check_container_once(&self, sha256: &Sha256) -> Result<(), ChunkError> {
+    /// Verifies a complete container that another program has written. Damaged chunks count as missing afterwards.
+    pub(super) fn check_container_in_doubt(&self, sha256: &Sha256) -> Result<(), ChunkError> {
         let (slot, due) = match self.table().container_of(sha256) {
-            Some((slot, c)) if c.awaits_check && c.is_complete() => {
+            Some((slot, c)) if c.was_written && c.is_complete() => {
                 (slot, container_scrub_items(slot, c, 0))
             }
             _ => return Ok(()),
@@ -435,7 +457,7 @@ impl ChunkStore {
             self.record_damage();
         }
         if let Some(c) = self.table().containers.get_mut(&slot) {
-            c.awaits_check = false;
+            c.was_written = false;
         }
         Ok(())
     }
@@ -482,15 +504,20 @@ impl ChunkStore {
         out
     }
 
-    fn scrub_chunk(&self, d: &ScrubItem, out: &mut ChunkScrubResult) -> io::Result<()> {
+    /// Returns the verified bytes of a chunk, or `None` if the chunk has moved or is damaged.
+    pub(super) fn scrub_chunk(
+        &self,
+        d: &ScrubItem,
+        out: &mut ChunkScrubResult,
+    ) -> io::Result<Option<Vec<u8>>> {
         let read = match (d.location, &d.container) {
             (ChunkLocation::Pack { pack, at, len }, _) => pack::read(&self.dir, pack, at, len),
             (_, Some(sha256)) => container::read(&self.dir, sha256, d.at, d.len),
-            (ChunkLocation::Container { .. }, None) => return Ok(()),
+            (ChunkLocation::Container { .. }, None) => return Ok(None),
         };
         out.bytes += u64::from(d.len);
         match read {
-            Ok(bytes) if ChunkId::of(&bytes) == d.id => return Ok(()),
+            Ok(bytes) if ChunkId::of(&bytes) == d.id => return Ok(Some(bytes)),
             Err(e) if !is_damage(&e) && e.raw_os_error() != Some(libc::EIO) => return Err(e),
             _ => {}
         }
@@ -510,22 +537,12 @@ impl ChunkStore {
             let container = d.container;
             out.damaged.push(DamagedChunk { id, container });
         }
-        Ok(())
+        Ok(None)
     }
 }
 
 /// Returns the present chunks of a container, from an index on.
 fn container_scrub_items(slot: u32, c: &ChunkContainer, from: u32) -> Vec<ScrubItem> {
-    let places = (0u32..)
-        .zip(&c.chunks)
-        .filter(|(index, _)| *index >= from && c.has(*index));
-    let due = places.map(|(index, (chunk, at))| ScrubItem {
-        id: chunk.id,
-        location: ChunkLocation::Container { slot, index },
-        container: Some(c.sha256),
-        at: *at,
-        len: chunk.len,
-        after: ScrubCursor::Container(c.sha256, index + 1),
-    });
-    due.collect()
+    let present = (from..c.total()).filter(|index| c.has(*index));
+    Vec::from_iter(present.map(|index| ScrubItem::in_container(slot, c, index)))
 }

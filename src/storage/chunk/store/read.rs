@@ -4,6 +4,7 @@
 //! maximum-size zero chunk is always available without being stored. Threads: any.
 
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
 use std::time::SystemTime;
@@ -77,20 +78,16 @@ impl ChunkStore {
         head: &Oid,
     ) -> Result<Option<OpenedContainer>, ChunkError> {
         self.cache_head_id(sha256);
-        self.check_container_once(sha256)?;
         self.open_container(sha256, |c| c.head == Some(*head))
     }
 
     /// Returns whether the file with the manifest `head` has a complete container. Unlike
-    /// [`ChunkStore::container_matching`], this counts as no use, and reads only a container that is in doubt.
+    /// [`ChunkStore::container_matching`], this counts as no use, and reads a container that is in doubt.
     ///
     /// # Errors
     /// Fails on I/O errors.
     pub fn has_complete_container(&self, sha256: &Sha256, head: &Oid) -> Result<bool, ChunkError> {
-        let is_in_doubt = |(_, container): (u32, &ChunkContainer)| container.was_written;
-        if self.table().container_of(sha256).is_some_and(is_in_doubt) {
-            self.check_container_once(sha256)?;
-        }
+        self.check_container_in_doubt(sha256)?;
         Ok(self.container_head(sha256) == Some(*head) && self.container_number(sha256).is_some())
     }
 
@@ -157,14 +154,23 @@ impl ChunkStore {
         let Some((_, c)) = found.filter(|(_, c)| !c.evicting && accept(c)) else {
             return Ok(None);
         };
-        let file = File::open(container::data_path(&self.dir, sha256));
-        let file = file.map_err(io_error("open a container"))?;
+        let file = match File::open(container::data_path(&self.dir, sha256)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                drop(t);
+                return self.mend_lost_files().map(|()| None);
+            }
+            file => file.map_err(io_error("open a container"))?,
+        };
         let is_complete = c.is_complete();
         // The lock tells `lend` of this reader. Where locks fail, nothing is lent.
         let _is_locked = is_complete && file.try_lock_shared().is_ok();
         drop(t);
-        if let Err(e) = disk::touch(&container::sidecar_path(&self.dir, sha256)) {
-            tracing::debug!(%sha256, error = %e, "cannot update the last-use time of a container");
+        match disk::touch(&container::sidecar_path(&self.dir, sha256)) {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::NotFound => self.record_damage(),
+            Err(error) => {
+                tracing::debug!(%sha256, %error, "cannot update the last-use time of a container");
+            }
         }
         Ok(Some(OpenedContainer { file, is_complete }))
     }

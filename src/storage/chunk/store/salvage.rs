@@ -162,21 +162,24 @@ impl ChunkSalvager {
             path.extension()
                 .is_some_and(|extension| extension == "index")
         });
-        indexes.any(|index| {
-            let path = index.with_extension("pack");
-            let Ok(inode) = path.metadata().map(|file| file.ino()) else {
-                return true;
-            };
-            list_live_frames(&index).into_iter().any(|(at, chunk)| {
-                let data_at = u64::from(at) + pack::FRAME_HEADER_BYTES;
-                if intact.contains(&(inode, at)) || read_verified(&path, data_at, &chunk).is_some()
-                {
-                    intact.insert((inode, at));
-                    return false;
-                }
-                let places = self.places.get_or_init(|| ChunkPlaces::list(&self.dir));
-                places.read(&chunk).is_none()
-            })
+        indexes.any(|index| self.has_lost_chunk_in(&index, intact))
+    }
+
+    /// Like [`Self::has_lost_chunk`], for the one pack with the index `index`.
+    #[must_use]
+    pub fn has_lost_chunk_in(&self, index: &Path, intact: &mut HashSet<(u64, u32)>) -> bool {
+        let path = index.with_extension("pack");
+        let Ok(inode) = path.metadata().map(|file| file.ino()) else {
+            return true;
+        };
+        list_live_frames(index).into_iter().any(|(at, chunk)| {
+            let data_at = u64::from(at) + pack::FRAME_HEADER_BYTES;
+            if intact.contains(&(inode, at)) || read_verified(&path, data_at, &chunk).is_some() {
+                intact.insert((inode, at));
+                return false;
+            }
+            let places = self.places.get_or_init(|| ChunkPlaces::list(&self.dir));
+            places.read(&chunk).is_none()
         })
     }
 

@@ -273,7 +273,6 @@ impl ChunkStore {
         };
         let moving = overlap.displaced.iter().filter(is_read_here);
         let moving: Vec<ChunkId> = moving.map(|place| place.chunk.id).collect();
-        new.awaits_check = old.awaits_check;
         new.was_written = old.was_written;
         drop(table);
         self.move_to_packs(guard, &moving, &mut |_| true)?;

@@ -5,6 +5,7 @@ mod false_hashes;
 mod read;
 mod regressions;
 pub(super) mod tape;
+mod verified;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -17,12 +17,15 @@ fn copy(from: &Path, to: &Path) {
     assert!(done.unwrap().success());
 }
 
-/// Opens a file and returns the overlay file if passthrough is used.
+/// Opens a file and returns the overlay file if passthrough is used. A reader's open follows a scrub.
 pub(super) fn try_passthrough(
     f: &VolumeFs,
     ino: InodeNumber,
     write: bool,
 ) -> Option<Arc<OverlayFile>> {
+    if !write {
+        f.volume().chunks().unwrap().scrub(u64::MAX).unwrap();
+    }
     let access = OpenAccess {
         write,
         keeps_content: true,

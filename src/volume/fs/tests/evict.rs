@@ -117,6 +117,7 @@ fn open_file_is_not_evicted() {
     let v = volume(&root.path().join("v"), 1);
     let f = fs(&v);
     let ino = walk(&f, "x");
+    v.chunks().unwrap().scrub(u64::MAX).unwrap();
     let access = OpenAccess {
         write: false,
         keeps_content: true,

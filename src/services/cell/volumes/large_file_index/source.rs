@@ -1,64 +1,39 @@
 //! Readers for the content of indexed large files.
 //!
-//! Invariant: chunks are hashed when read, and a container's chunks were hashed when written. A
+//! Invariant: every returned byte is verified, and a damaged chunk is fetched again. A
 //! file whose SHA-256 is unverified is hashed during the read (`verify.rs`). Memory: the requested
 //! range plus the last chunk, at most 1 MiB. Reads block until missing content arrives.
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use cellfs_base::content::ContentReader;
 use cellfs_base::id::Oid;
 use cellfs_storage::chunk::manifest::{ManifestCursor, ManifestHead, PositionedChunk};
+use cellfs_storage::chunk::store::{ChunkError, OpenedContainer};
 use cellfs_storage::chunk::{ChunkId, Sha256};
+use cellfs_volume::VolumeResult;
+use cellfs_volume::error::VolumeError;
 use cellfs_volume::inodes::blobs::read_at;
 
 use super::verify::VerifyingSource;
 use super::{LargeFileIndex, LargeFileIndexError, head_id};
 
-/// Reads a large file from its container. A writer can take the container's file over, so the reader goes
-/// on chunk by chunk once the container is gone.
-struct ContainerSource {
-    sha256: Sha256,
-    number: u32,
-    file: Arc<File>,
-    chunks: ChunkedSource,
-}
-
-impl ContentReader for ContainerSource {
-    fn len(&self) -> u64 {
-        self.chunks.len
-    }
-
-    fn read(&mut self, at: u64, max_bytes: usize) -> io::Result<Bytes> {
-        let store = &self.chunks.index.chunks;
-        let is_intact = || store.container_number(&self.sha256) == Some(self.number);
-        if is_intact() {
-            let mut piece = vec![0; max_bytes];
-            let n = self.file.read_at(&mut piece, at)?;
-            piece.truncate(n);
-            if is_intact() {
-                return Ok(piece.into());
-            }
-        }
-        self.chunks.read(at, max_bytes)
-    }
-}
-
-/// Reads a large file chunk by chunk, fetching missing chunks. Buffers the last chunk, at most 1
-/// MiB.
+/// Reads a large file from its container, or else chunk by chunk, fetching missing chunks. Buffers the last chunk, at
+/// most 1 MiB.
 pub(crate) struct ChunkedSource {
     index: Arc<LargeFileIndex>,
     head: Oid,
+    sha256: Sha256,
     len: u64,
     cursor: ManifestCursor,
     at: u64,
     chunk: Bytes,
-    /// The file of a former container, which may still have chunks that the store has evicted.
-    former_container: Option<Arc<File>>,
+    /// The file of the container, if that was complete at the start. After an eviction, or after a writer has taken the
+    /// file over, it may still have chunks that the store lacks.
+    container: Option<File>,
 }
 
 impl ChunkedSource {
@@ -66,19 +41,47 @@ impl ChunkedSource {
         Self {
             index,
             head: head_id(head),
+            sha256: head.sha256,
             len: head.len,
             cursor: ManifestCursor::new(head, 0),
             at: 0,
             chunk: Bytes::new(),
-            former_container: None,
+            container: None,
         }
     }
 
     fn read_former_container(&self, place: &PositionedChunk) -> Option<Vec<u8>> {
-        let file = self.former_container.as_ref()?;
+        let file = self.container.as_ref()?;
         let len = place.chunk.len.into();
         let bytes = read_at(file, place.at, len).ok()?;
         (ChunkId::of(&bytes) == place.chunk.id).then_some(bytes)
+    }
+
+    /// Returns `None` if the file has no complete container any more.
+    fn read_container(&self, at: u64, max_bytes: usize) -> io::Result<Option<Vec<u8>>> {
+        let Some(file) = &self.container else {
+            return Ok(None);
+        };
+        let range = at..self.len.min(at.saturating_add(max_bytes as u64));
+        let store = &self.index.chunks;
+        let read = store.read_container(&self.sha256, &self.head, file, range);
+        read.map_err(io::Error::other)
+    }
+
+    /// Fails with [`VolumeError::ContentMissing`] if this node has no intact copy of the chunk.
+    fn read_chunk(&self, place: &PositionedChunk) -> VolumeResult<Vec<u8>> {
+        let stored = match self.index.chunks.read(&place.chunk.id) {
+            Err(ChunkError::Damaged(_)) => None,
+            read => read?,
+        };
+        // The client waits for this chunk alone. Read-ahead fetches the next ones.
+        let missing = || VolumeError::ContentMissing {
+            head: self.head,
+            range: place.at..place.end(),
+        };
+        stored
+            .or_else(|| self.read_former_container(place))
+            .ok_or_else(missing)
     }
 
     /// Returns the buffered bytes starting at file offset `at`.
@@ -94,6 +97,10 @@ impl ContentReader for ChunkedSource {
     }
 
     fn read(&mut self, at: u64, max_bytes: usize) -> io::Result<Bytes> {
+        if let Some(bytes) = self.read_container(at, max_bytes)? {
+            return Ok(bytes.into());
+        }
+
         if self.buffered(at).is_none() {
             self.cursor.seek(at);
             let index = &self.index;
@@ -102,21 +109,11 @@ impl ContentReader for ChunkedSource {
                 .next(&mut |id, kind| index.read_manifest_node(id, kind));
             let place = next.map_err(io::Error::other)?;
             let place = place.ok_or(io::ErrorKind::UnexpectedEof)?;
-            let read = || index.chunks.read(&place.chunk.id).map_err(io::Error::other);
-            let bytes = match read()?.or_else(|| self.read_former_container(&place)) {
-                Some(bytes) => bytes,
-                None => {
-                    // The client waits for this chunk alone. Read-ahead fetches the next ones.
-                    let fetched = index
-                        .volume
-                        .large_files()
-                        .fetch_range(&self.head, place.at..place.end());
-                    fetched.map_err(io::Error::other)?;
-                    read()?.unwrap_or_default()
-                }
-            };
+            let large = index.volume.large_files();
+            let bytes = large.retry_with_fetch(|| self.read_chunk(&place));
+            let bytes = bytes.map_err(io::Error::other)?;
             if bytes.len() != place.chunk.len as usize {
-                return Err(io::Error::other("a chunk was removed during the read"));
+                return Err(io::Error::other(ChunkError::Mismatch(place.chunk.id)));
             }
             self.at = place.at;
             self.chunk = bytes.into();
@@ -152,26 +149,17 @@ impl LargeFileIndex {
         let Some(head) = self.select_manifest(sha256)? else {
             return Ok(None);
         };
-        if let Some(number) = self.chunks.container_number(sha256)
-            && let Some(container) = self.chunks.container_matching(sha256, &head_id(&head))?
-            && let Some(file) = container.into_complete()
-        {
-            let file = Arc::new(file);
-            let chunks = ChunkedSource {
-                former_container: Some(file.clone()),
-                ..ChunkedSource::new(self.clone(), &head)
-            };
-            let whole = Box::new(ContainerSource {
-                sha256: *sha256,
-                number,
-                file,
-                chunks,
-            });
-            return Ok(Some(VerifyingSource::wrap_if_unverified(
-                self, &head, whole,
-            )));
+        let container = self.chunks.container_matching(sha256, &head_id(&head))?;
+        let container = container.and_then(OpenedContainer::into_complete);
+        if container.is_none() && !may_wait && !self.has_all_chunks(&head)? {
+            return Ok(None);
         }
-        let is_available = may_wait || self.has_all_chunks(&head)?;
-        Ok(is_available.then(|| self.open_chunked(&head)))
+        let source = Box::new(ChunkedSource {
+            container,
+            ..ChunkedSource::new(self.clone(), &head)
+        });
+        Ok(Some(VerifyingSource::wrap_if_unverified(
+            self, &head, source,
+        )))
     }
 }

@@ -13,8 +13,9 @@ use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::jobs;
 use cellfs_base::readable::format_count;
 use cellfs_base::sync::lock;
+use cellfs_storage::git::objects::GitObject;
 use cellfs_storage::git::repair;
-use cellfs_volume::Volume;
+use cellfs_volume::{Volume, VolumeResult};
 use tokio::runtime::Handle;
 
 use super::{PackScrubState, PackScrubber, STEP_INTERVAL, ScrubService, step_bytes};
@@ -29,12 +30,37 @@ pub struct PackCheckCounts {
     pub(crate) bytes: u64,
     pub damaged: u64,
     pub repaired: u64,
+    /// The lost objects that the repository has again.
+    pub(crate) fetched_objects: u64,
+    /// The objects of the history that are still lost.
+    pub(crate) missing_objects: u64,
+}
+
+impl PackCheckCounts {
+    /// Returns whether the repository is intact and complete after the check.
+    #[must_use]
+    pub fn is_whole(&self) -> bool {
+        self.damaged == self.repaired && self.missing_objects == 0
+    }
 }
 
 impl PackScrubber {
-    fn with_state<T>(&self, volume: &Volume, work: impl FnOnce(&mut PackScrubState) -> T) -> T {
+    pub(super) fn with_state<T>(
+        &self,
+        volume: &VolumeName,
+        work: impl FnOnce(&mut PackScrubState) -> T,
+    ) -> T {
         let mut all = lock(&self.volumes);
-        work(all.entry(volume.name().clone()).or_default())
+        work(all.entry(volume.clone()).or_default())
+    }
+
+    pub(super) fn note_repair(&self, volume: &VolumeName, index: &Path) {
+        tracing::warn!(pack = %index.display(), "replaced a damaged pack");
+        self.with_state(volume, |state| {
+            state.damaged.remove(index);
+            state.repaired += 1;
+        });
+        self.repairs.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -60,6 +86,7 @@ impl ScrubService {
     pub(super) async fn repair_packs(self: Arc<Self>) {
         loop {
             self.packs.read_failed.notified().await;
+            self.packs.walk_requested.notify_one();
             self.for_each_volume(Self::repair_for_readers).await;
         }
     }
@@ -90,7 +117,7 @@ impl ScrubService {
             .filter_map(|pack| pack.with_extension("pack").metadata().ok());
         let earned =
             i64::try_from(step_bytes(files.map(|metadata| metadata.len()).sum())).unwrap_or(0);
-        let (allowance, damaged) = self.packs.with_state(volume, |state| {
+        let (allowance, damaged) = self.packs.with_state(volume.name(), |state| {
             // A random start keeps a node that restarts often from checking the same packs.
             let next = match &state.position {
                 Some(last) => packs.partition_point(|index| index <= last),
@@ -118,19 +145,37 @@ impl ScrubService {
                 tracing::warn!(%error, "cannot remove a damaged commit-graph");
             }
             self.packs
-                .with_state(volume, |state| state.position = Some(index.clone()));
+                .with_state(volume.name(), |state| state.position = Some(index.clone()));
         }
         self.packs
-            .with_state(volume, |state| state.allowance = left(&counts));
+            .with_state(volume.name(), |state| state.allowance = left(&counts));
     }
 
-    /// Checks and repairs all packs of a volume at full speed. Blocking.
-    pub fn check_all_packs(&self, volume: &Arc<Volume>) -> std::io::Result<PackCheckCounts> {
+    /// Checks and repairs all packs of a volume at full speed, and completes its history. Blocking.
+    pub fn check_repository(&self, volume: &Arc<Volume>) -> VolumeResult<PackCheckCounts> {
         let mut counts = PackCheckCounts::default();
-        repair::drop_damaged_commit_graph(volume.repo())?;
-        for index in repair::list_packs(volume.repo())? {
-            self.check_pack(volume, &index, PackCheckSpeed::Full, &mut counts);
+        let repo = volume.repo();
+        repo.notice_lost_packs()?;
+        volume.export().forget_lost_objects();
+        if volume.large_files().has_chunks() {
+            volume.chunks()?.mend_lost_files()?;
         }
+        repair::drop_damaged_commit_graph(repo)?;
+        let packs = repair::list_packs(repo)?;
+        self.packs.with_state(volume.name(), |state| {
+            state.damaged.retain(|index, _| packs.contains(index));
+        });
+        for index in &packs {
+            self.check_pack(volume, index, PackCheckSpeed::Full, &mut counts);
+        }
+
+        let history = self.complete_history(volume)?;
+        let unrepaired = self
+            .packs
+            .with_state(volume.name(), |state| state.damaged.len() as u64);
+        counts.repaired = counts.damaged.saturating_sub(unrepaired);
+        counts.fetched_objects = history.fetched;
+        counts.missing_objects = history.missing;
         Ok(counts)
     }
 
@@ -151,51 +196,73 @@ impl ScrubService {
             Ok(false) => {}
             Ok(true) => {
                 counts.damaged += 1;
-                counts.repaired += u64::from(self.try_repair(volume, index));
+                self.try_repair(volume, index);
             }
             Err(error) => tracing::warn!(pack = %index.display(), %error, "cannot verify a pack"),
         }
     }
 
-    fn try_repair(&self, volume: &Arc<Volume>, index: &Path) -> bool {
-        let mut fetch =
-            |id: &Oid| Handle::current().block_on(self.objects.fetch_git_object(volume, *id));
+    fn fetch_object(&self, volume: &Volume, id: &Oid) -> Result<GitObject, String> {
+        Handle::current().block_on(self.objects.fetch_git_object(volume.name(), *id))
+    }
+
+    fn try_repair(&self, volume: &Arc<Volume>, index: &Path) {
+        let mut fetch = |id: &Oid| self.fetch_object(volume, id);
         let mut outcome = repair::repair_pack(volume.repo(), index, &mut fetch);
         // The export reads the whole history, so each pack gets it once.
         let is_new = |state: &mut PackScrubState| !state.damaged.contains_key(index);
         if outcome.is_err()
-            && self.packs.with_state(volume, is_new)
+            && self.packs.with_state(volume.name(), is_new)
             && volume.export().recompute_damaged().unwrap_or(false)
         {
             outcome = repair::repair_pack(volume.repo(), index, &mut fetch);
         }
-        self.packs.with_state(volume, |state| match &outcome {
-            Ok(()) => {
-                tracing::warn!(pack = %index.display(), "replaced a damaged pack");
-                state.damaged.remove(index);
-                state.repaired += 1;
-self.packs.repairs.fetch_add(1, Ordering::Relaxed);
+
+        let Err(error) = outcome else {
+            return self.packs.note_repair(volume.name(), index);
+        };
+        self.packs.with_state(volume.name(), |state| {
+            let earlier = state.damaged.insert(index.to_owned(), error.to_string());
+            if earlier.is_none() {
+                tracing::warn!(pack = %index.display(), %error, "cannot repair a damaged pack yet");
             }
-            Err(error) => {
-                if state.damaged.insert(index.to_owned(), error.to_string()).is_none() {
-                    tracing::warn!(pack = %index.display(), %error, "cannot repair a damaged pack yet");
-                }
-            }
+            // A walk tells whether the history needs the unreadable objects at all.
+            state.walks.is_suspect = true;
         });
-        outcome.is_ok()
     }
 
-    /// Describes the packs that are damaged and could not be repaired.
+    /// Repairs the packs that are still damaged, without the unreadable objects that `can_spare` accepts.
+    pub(super) fn repair_packs_without(&self, volume: &Volume, can_spare: &dyn Fn(&Oid) -> bool) {
+        let list = |state: &mut PackScrubState| Vec::from_iter(state.damaged.keys().cloned());
+        for index in self.packs.with_state(volume.name(), list) {
+            let mut fetch = |id: &Oid| self.fetch_object(volume, id);
+            if repair::repair_pack_without(volume.repo(), &index, &mut fetch, can_spare).is_ok() {
+                self.packs.note_repair(volume.name(), &index);
+                volume.export().forget_lost_objects();
+            }
+        }
+    }
+
+    /// Describes the packs that are damaged or lost, and could not be repaired.
     pub fn describe_damaged_packs(&self) -> Vec<String> {
+        let open = self.volumes.all();
         let volumes = lock(&self.packs.volumes);
-        let describe = |(name, state): (&VolumeName, &PackScrubState)| {
+        let describe = |volume: &Arc<Volume>| {
+            let name = volume.name();
+            let state = volumes.get(name)?;
             let packs = format_count(state.damaged.len() as u64, "damaged pack", "damaged packs");
-            let why = state.damaged.values().next()?;
+            let problem = match (state.damaged.values().next(), &state.incomplete) {
+                (Some(why), _) => format!("cannot repair {packs} yet ({why})"),
+                (None, Some(why)) => {
+                    format!("small files or history are lost on this node ({why})")
+                }
+                (None, None) => return None,
+            };
             Some(format!(
-                "volume {name}: cannot repair {packs} yet ({why}); start a node that has the volume"
+                "volume {name}: {problem}; start a node that has the volume"
             ))
         };
-        volumes.iter().filter_map(describe).collect()
+        open.iter().filter_map(describe).collect()
     }
 
     /// Describes the damage found since the node started. Blocking.
@@ -203,11 +270,17 @@ self.packs.repairs.fetch_add(1, Ordering::Relaxed);
         let mut lines = self.describe_damaged_packs();
         for volume in self.volumes.all() {
             let name = volume.name();
-            let repaired = self.packs.with_state(&volume, |state| state.repaired);
+            let repaired = self.packs.with_state(name, |state| state.repaired);
             if repaired > 0 {
                 let packs = format_count(repaired, "damaged pack", "damaged packs");
                 lines.push(format!(
                     "volume {name}: found and repaired {packs} of small files and history"
+                ));
+            }
+            if let fetched @ 1.. = self.packs.with_state(name, |state| state.fetched) {
+                let objects = format_count(fetched, "lost object", "lost objects");
+                lines.push(format!(
+                    "volume {name}: fetched {objects} of small files and history again"
                 ));
             }
             let chunks = volume
