@@ -1,5 +1,7 @@
 //! The desktop's trash in a folder. The tests make the calls of the freedesktop.org specification.
 
+mod own;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::Write;

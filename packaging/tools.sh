@@ -11,6 +11,8 @@ TEST_PACKAGES=(acl attr binutils diffutils faketime git-lfs iproute2 lftp libacl
     sshfs strace stress-ng systemd tar tinyproxy-bin unzip vim xfsprogs zstd)
 # The programs whose stores the tests use.
 TEST_PACKAGES+=(borgbackup lmdb-utils mercurial python3-plyvel rocksdb-tools subversion)
+# A reader of the desktop's trash.
+TEST_PACKAGES+=(trash-cli)
 # Ubuntu's package of Chromium would install the service snapd.
 has chromium || grep -qsi '^ID.*ubuntu' /etc/os-release || TEST_PACKAGES+=(chromium)
 LINT_PACKAGES=(python3 python3-venv)

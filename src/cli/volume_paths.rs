@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::volumes::commands::PathRequest;
+use cellfs_services::volumes::commands::{PathRequest, StoredPathCommand};
 use cellfs_services::volumes::reports::MountStatus;
 use clap::Args;
 
@@ -122,8 +122,18 @@ pub(super) fn resolve_path(
         refuse_other_node(path, &mounts)?;
         in_volume(path, &mounts)?
     };
+    let is_in_folder = mounted.is_some();
     let volume = mounted.or(named);
-    Ok(PathRequest { volume, path })
+    let mut request = PathRequest { volume, path };
+    if is_in_folder && request.path.as_bytes().starts_with(b".Trash") {
+        match client.call(&StoredPathCommand(request.clone())) {
+            Ok(stored) => request.path = stored,
+            // A node that does not know the command shows every trash under its stored name.
+            Err(failure) if failure.code == CommandExitCode::Usage => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(request)
 }
 
 /// For an argument that starts at the volume's root, finds what it names as a path in a mounted folder instead.

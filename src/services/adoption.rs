@@ -17,8 +17,10 @@ mod versions;
 use std::path::Path;
 use std::sync::Arc;
 
+use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_volume::Volume;
+use cellfs_volume::fs::own_trash::to_stored_path;
 
 use crate::levels::LevelService;
 use crate::members::MemberService;
@@ -37,6 +39,12 @@ pub(crate) struct AdoptionService {
 }
 
 impl AdoptionService {
+    /// Turns a path from the top of a folder into the path that the volume has there.
+    fn use_stored_path(&self, folder: &Path, path: &mut VolumePath) -> CommandResult<()> {
+        *path = to_stored_path(&self.volume_of(folder)?, path)?;
+        Ok(())
+    }
+
     /// Returns the volume that a folder shows.
     fn volume_of(&self, folder: &Path) -> CommandResult<Arc<Volume>> {
         let mut mounts = self.folders.list().into_iter();

@@ -37,6 +37,7 @@ mod local_save;
 mod locks;
 mod names;
 mod open;
+pub mod own_trash;
 mod owners;
 mod patches;
 mod rename;
@@ -243,6 +244,12 @@ impl VolumeFs {
         }
     }
 
+    /// Returns the translator for the name of the trash that belongs to the mount's owner.
+    #[must_use]
+    pub fn own_trash(&self) -> own_trash::OwnTrash<'_> {
+        own_trash::OwnTrash(self)
+    }
+
     /// Returns the mounted volume.
     #[must_use]
     pub fn volume(&self) -> &Arc<Volume> {
@@ -299,10 +306,9 @@ impl VolumeFs {
     }
 
     /// Implements [`VolumeFs::lookup`] for the inode table.
-    fn table_lookup(&self, dir: InodeNumber, name: &[u8]) -> FsResult<Option<InodeStat>> {
-        let name = EntryName::new(name)?;
+    fn table_lookup(&self, dir: InodeNumber, name: &EntryName) -> FsResult<Option<InodeStat>> {
         let mut table = self.volume.lock();
-        let Some(ino) = table.child(self.volume.cx(), dir, &name)? else {
+        let Some(ino) = table.child(self.volume.cx(), dir, name)? else {
             return Ok(None);
         };
         table.detect_writes(ino);

@@ -214,9 +214,9 @@ impl FuseMount {
         let session = session.spawn()?;
         let kernel = session.notifier();
         let events = &shared.events;
-        let invalidator =
-            KernelInvalidator::start(kernel, device, volume.clone(), id, events.clone())?;
         let reader = VolumeFs::new(volume.clone(), id, mount_owner()).into_read_only();
+        let invalidator =
+            KernelInvalidator::start(kernel, device, reader.clone(), id, events.clone())?;
         events.start(reader, dir, session.notifier())?;
         let _it_is_set_once = shared.pages.set(session.notifier());
         volume.watch(id, Arc::new(invalidator));

@@ -13,10 +13,11 @@ use std::time::Duration;
 
 use cellfs_base::sync::lock;
 use cellfs_base::sys;
+use cellfs_volume::fs::VolumeFs;
 use cellfs_volume::inodes::inode::InodeNumber;
 use cellfs_volume::inodes::inode_table::CacheInvalidation;
 use cellfs_volume::inodes::name_change::NameChange;
-use cellfs_volume::{CacheInvalidator, MountId, Volume};
+use cellfs_volume::{CacheInvalidator, MountId};
 use fuser::{INodeNo, Notifier};
 
 use super::events::{QUEUED_NAMES_MAX, WatchEvents};
@@ -56,10 +57,11 @@ impl KernelInvalidator {
     pub(super) fn start(
         notifier: Notifier,
         device: RawFd,
-        volume: Arc<Volume>,
+        fs: VolumeFs,
         mount: MountId,
         events: Arc<WatchEvents>,
     ) -> io::Result<Self> {
+        let volume = fs.volume().clone();
         volume.size_holds().add_mount(mount);
         let shared = Arc::new(InvalidationQueue::default());
         let theirs = Arc::clone(&shared);
@@ -67,7 +69,8 @@ impl KernelInvalidator {
         std::thread::Builder::new()
             .name("fuse-notify".to_owned())
             .spawn(move || {
-                while let Some((all, changes)) = theirs.next() {
+                while let Some((mut all, mut changes)) = theirs.next() {
+                    use_folder_names(&fs, &mut all, &mut changes);
                     let (names, inodes): (Vec<_>, Vec<_>) = all
                         .into_iter()
                         .partition(|s| matches!(s, CacheInvalidation::Entry { .. }));
@@ -112,6 +115,26 @@ impl Drop for KernelInvalidator {
     fn drop(&mut self) {
         lock(&self.queue.waiting).ended = true;
         self.queue.more.notify_all();
+    }
+}
+
+/// Makes a batch cover the name under which the folder shows the own trash.
+fn use_folder_names(
+    fs: &VolumeFs,
+    stale: &mut BTreeSet<CacheInvalidation>,
+    changes: &mut [NameChange],
+) {
+    let trash = fs.own_trash();
+    let others = Vec::from_iter(stale.iter().filter_map(|notice| match notice {
+        CacheInvalidation::Entry { dir, name } => Some(CacheInvalidation::Entry {
+            dir: *dir,
+            name: trash.find_other_name(*dir, name)?,
+        }),
+        _ => None,
+    }));
+    stale.extend(others);
+    for change in changes {
+        change.name = trash.to_shown(change.dir, change.name.clone());
     }
 }
 

@@ -129,9 +129,21 @@ impl AdoptionService {
         table.add_with_progress(self, |this, command: CatchUpCommand, _| async move {
             this.catch_up(&command.folder).await
         });
-        table.add_blocking(self, |this, command| this.inspect_names(&command));
-        table.add_blocking(self, Self::add_version);
-        table.add_blocking(self, |this, command| this.list_rival_stores(&command));
-        table.add_blocking(self, |this, command| this.add_repository(&command));
+        table.add_blocking(self, |this, mut command: InspectNamesCommand| {
+            this.use_stored_path(&command.folder, &mut command.dir)?;
+            this.inspect_names(&command)
+        });
+        table.add_blocking(self, |this, mut command: AddVersionCommand| {
+            this.use_stored_path(&command.folder, &mut command.dir)?;
+            this.add_version(command)
+        });
+        table.add_blocking(self, |this, mut command: RivalStoresCommand| {
+            this.use_stored_path(&command.folder, &mut command.dir)?;
+            this.list_rival_stores(&command)
+        });
+        table.add_blocking(self, |this, mut command: AddRepositoryCommand| {
+            this.use_stored_path(&command.folder, &mut command.git_dir)?;
+            this.add_repository(&command)
+        });
     }
 }

@@ -135,7 +135,11 @@ impl VolumeFs {
             target: bytes,
             open,
         } = new;
-        let name = EntryName::new(name)?;
+        let is_other_trash = self.own_trash().is_stored_name(dir, name);
+        let name = match kind {
+            FileKind::Dir => self.own_trash().name_new_directory(dir, name, caller)?,
+            _ => self.own_trash().require_stored(dir, name)?,
+        };
         self.check_name_writable(dir, &name)?;
         crate::committing::room::require_write_room(&self.volume, 0, 0)?;
         if let Some(stat) = self.local_create(FolderName::new(dir, &name), new, caller)? {
@@ -170,6 +174,9 @@ impl VolumeFs {
         let user = trash_user(name.as_bytes(), parent_inode.shown.name.as_bytes());
         if user == Some(caller.uid) && caller.uid != 0 {
             uid = user;
+        }
+        if is_other_trash && kind == FileKind::Dir {
+            uid = Some(caller.uid);
         }
         // New entries in a setgid directory inherit the directory's group.
         if parent_inode.attr.mode & libc::S_ISGID != 0 {

@@ -1,7 +1,6 @@
 //! Atomic exchange of two names (`RENAME_EXCHANGE`).
 
 use cellfs_base::clock;
-use cellfs_base::name::EntryName;
 use cellfs_model::record::model::FileKind;
 use rustix::fs::RenameFlags;
 
@@ -19,8 +18,8 @@ impl VolumeFs {
     /// Fails with `NotFound` if either name is missing, `Invalid` if the entries are nested,
     /// `ReadOnly`, or a journal error.
     pub fn exchange(&self, from: RawFolderName<'_>, to: RawFolderName<'_>) -> FsResult<()> {
-        let old = EntryName::new(from.name)?;
-        let new = EntryName::new(to.name)?;
+        let old = self.own_trash().require_stored(from.dir, from.name)?;
+        let new = self.own_trash().require_stored(to.dir, to.name)?;
         let from = FolderName::new(from.dir, &old);
         let to = FolderName::new(to.dir, &new);
 

@@ -47,7 +47,9 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `NotFound`, `NotDir`, `NotEmpty`, `ReadOnly`, or a journal error.
     pub fn rmdir(&self, dir: InodeNumber, name: &[u8]) -> FsResult<()> {
-        self.remove(dir, name, EntryClass::Directory)
+        let stored = self.own_trash().to_stored(dir, name)?;
+        let stored = stored.ok_or(VolumeError::NotFound)?;
+        self.remove(dir, stored.as_bytes(), EntryClass::Directory)
     }
 
     /// Makes room for a removal in an ordered directory, whose lease and commit need room before the answer.

@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
-use cellfs_base::name::EntryName;
 use cellfs_model::merge::visible::VisibleEntry;
 use cellfs_model::record::model::FileKind;
 use rustix::fs::RenameFlags;
@@ -69,8 +68,8 @@ impl VolumeFs {
         to: RawFolderName<'_>,
         mode: RenameMode,
     ) -> FsResult<()> {
-        let old = EntryName::new(from.name)?;
-        let new = EntryName::new(to.name)?;
+        let old = self.own_trash().require_stored(from.dir, from.name)?;
+        let new = self.own_trash().require_stored(to.dir, to.name)?;
         let from = FolderName::new(from.dir, &old);
         let to = FolderName::new(to.dir, &new);
 

@@ -118,10 +118,15 @@ impl VolumeFs {
             Local => self.local_lookup(dir, name),
             Table => match self.local_lookup(dir, name)? {
                 None if self.is_foreign_git_lock(dir, name)? => Ok(None),
-                None => match self.table_lookup(dir, name)? {
-                    None => self.offer_trash(dir, name),
-                    replicated => Ok(replicated),
-                },
+                None => {
+                    let Some(stored) = self.own_trash().to_stored(dir, name)? else {
+                        return Ok(None);
+                    };
+                    match self.table_lookup(dir, &stored)? {
+                        None => self.offer_trash(dir, name),
+                        replicated => Ok(replicated),
+                    }
+                }
                 local => Ok(local),
             },
         }
@@ -180,6 +185,7 @@ impl VolumeFs {
             !snapshot_dir::is_snapshot_dir_name(dir, name)
                 && !self.is_foreign_git_lock(dir, name).unwrap_or(false)
         });
+        self.own_trash().rename_in(dir, &mut entries)?;
         self.add_local_entries(dir, &mut entries)?;
         Ok(entries)
     }

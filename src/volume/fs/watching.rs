@@ -14,7 +14,8 @@ impl VolumeFs {
     /// Returns the directory and the name of an inode, if the inode has a name.
     #[must_use]
     pub fn place_of(&self, ino: InodeNumber) -> Option<(InodeNumber, EntryName)> {
-        self.volume.lock().inodes.get(&ino)?.place.clone()
+        let (dir, name) = self.volume.lock().inodes.get(&ino)?.place.clone()?;
+        Some((dir, self.own_trash().to_shown(dir, name)))
     }
 
     /// Looks a name up without counting a reference of the kernel.

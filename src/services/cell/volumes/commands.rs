@@ -11,6 +11,7 @@ use cellfs_control::command;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
 use cellfs_volume::Volume;
+use cellfs_volume::fs::own_trash::to_stored_path;
 use serde::{Deserialize, Serialize};
 
 use super::VolumeService;
@@ -29,6 +30,11 @@ pub struct PathRequest {
     /// The path.
     pub path: VolumePath,
 }
+
+/// Asks which path of a volume a folder shows at a path. The two differ only in the trash of the node's user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredPathCommand(pub PathRequest);
+command!(StoredPathCommand, "stored-path" => VolumePath);
 
 /// A request for the local paths of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +78,9 @@ impl VolumeService {
         table.add_blocking(self, |this, ListVolumesCommand| this.list_volumes());
         table.add_blocking(self, Self::default_branch);
         table.add_blocking(self, Self::ignored);
+        table.add_blocking(self, |this, StoredPathCommand(of)| {
+            Ok(to_stored_path(&this.require(of.volume)?, &of.path)?)
+        });
         table.add(self, Self::rename);
         let this = self.clone();
         table.resolve_volumes_with(move |name| this.id_of(name));

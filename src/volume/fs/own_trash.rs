@@ -1,0 +1,257 @@
+//! Shows the trash of the node's own user under that user's id, which can differ on each machine.
+//!
+//! The volume stores that trash as `.Trash-0` without a fixed owner, which is how root's node makes it. The folder of
+//! the user 1000 shows it as `.Trash-1000`. The same holds for `.Trash/0`. Records and merges know only the stored name.
+//!
+//! Invariant: an entry that really has the shown name keeps it, and a trash with a fixed owner keeps its own name.
+//! Threads: any, without the lock of the inode table.
+
+use std::sync::Arc;
+
+use cellfs_base::format::MergeRules;
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_model::merge::trash::trash_user;
+use cellfs_model::record::model::FileKind;
+
+use super::{CallerCredentials, FolderName, FsResult, ReaddirEntry, VolumeFs};
+use crate::Volume;
+use crate::error::VolumeError;
+use crate::inodes::entry_class::EntryClass;
+use crate::inodes::inode::{InodeNumber, ROOT_INO};
+use crate::inodes::inode_table::InodeTable;
+
+/// The directory in which each user can have a trash.
+const SHARED_TRASH: &[u8] = b".Trash";
+
+/// The two names of the own trash in one directory.
+struct TrashNames {
+    stored: EntryName,
+    shown: EntryName,
+}
+
+/// Translates between the names of the own trash in one mount.
+#[derive(Clone, Copy)]
+pub struct OwnTrash<'a>(pub(super) &'a VolumeFs);
+
+impl std::fmt::Debug for OwnTrash<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OwnTrash").finish_non_exhaustive()
+    }
+}
+
+/// Returns the path in the volume for a path from the top of one of this node's folders.
+///
+/// # Errors
+/// Fails on an object store error.
+pub fn to_stored_path(volume: &Arc<Volume>, path: &VolumePath) -> FsResult<VolumePath> {
+    if !path.as_bytes().starts_with(SHARED_TRASH) {
+        return Ok(path.clone());
+    }
+    let owner = CallerCredentials {
+        uid: rustix::process::geteuid().as_raw(),
+        ..CallerCredentials::default()
+    };
+    let fs = VolumeFs::new(volume.clone(), 0, owner).into_read_only();
+
+    let mut names = path.names();
+    let is_shared = names[0].as_bytes() == SHARED_TRASH;
+    let shared = is_shared
+        .then(|| fs.lookup(ROOT_INO, SHARED_TRASH))
+        .transpose()?
+        .flatten();
+    let dir = shared.map_or(ROOT_INO, |stat| stat.ino);
+    let found = fs.own_trash().find_shown(dir);
+    if let Some(stat) = shared {
+        fs.forget(stat.ino, 1);
+    }
+
+    if let Some(trash) = found?
+        && let Some(name) = names.get_mut(usize::from(shared.is_some()))
+        && *name == trash.shown
+    {
+        *name = trash.stored;
+    }
+    Ok(VolumePath::from_names(&names))
+}
+
+impl OwnTrash<'_> {
+    /// Returns the names that the own trash would have in a directory, if it can be there and they differ.
+    fn names_in(self, dir: InodeNumber) -> Option<TrashNames> {
+        let uid = self.0.owner.uid;
+        if uid == 0 {
+            return None;
+        }
+        let prefix = if dir == ROOT_INO {
+            ".Trash-"
+        } else {
+            let table = self.0.volume.lock();
+            let (parent, name) = table.inodes.get(&dir)?.place.as_ref()?;
+            (*parent == ROOT_INO && name.as_bytes() == SHARED_TRASH).then_some("")?
+        };
+        Some(TrashNames {
+            stored: EntryName::new(format!("{prefix}0")).ok()?,
+            shown: EntryName::new(format!("{prefix}{uid}")).ok()?,
+        })
+    }
+
+    /// Returns whether a name can be one of the two. It spares all other names the lock.
+    fn may_concern(self, dir: InodeNumber, name: &[u8]) -> bool {
+        let parent: &[u8] = if dir == ROOT_INO { b"" } else { SHARED_TRASH };
+        let uid = self.0.owner.uid;
+        uid != 0 && trash_user(name, parent).is_some_and(|user| user == 0 || user == uid)
+    }
+
+    /// Returns whether one of the names is a local path, or would become one.
+    fn is_local(self, dir: InodeNumber, names: &TrashNames) -> FsResult<bool> {
+        for name in [&names.stored, &names.shown] {
+            let at = FolderName::new(dir, name);
+            let is_ignored = self.0.volume.ignores(dir, name, EntryClass::Directory);
+            if is_ignored.unwrap_or(true) || self.0.local_name(at)?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the kind and the fixed owner of an entry.
+    fn describe(
+        self,
+        table: &mut InodeTable,
+        at: FolderName<'_>,
+    ) -> FsResult<Option<(FileKind, Option<u32>)>> {
+        let Some(ino) = table.child(self.0.volume.cx(), at.dir, at.name)? else {
+            return Ok(None);
+        };
+        let inode = table.inode(ino)?;
+        let facts = (inode.kind, inode.attr.uid);
+        table.drop_if_idle(ino);
+        Ok(Some(facts))
+    }
+
+    /// Returns the names of the own trash in a directory, if the folder shows it under another name than the stored one.
+    fn find_shown(self, dir: InodeNumber) -> FsResult<Option<TrashNames>> {
+        let Some(names) = self.names_in(dir) else {
+            return Ok(None);
+        };
+        let mut table = self.0.volume.lock();
+        if table.inode(dir)?.kind != FileKind::Dir {
+            return Ok(None);
+        }
+        let stored = self.describe(&mut table, FolderName::new(dir, &names.stored))?;
+        let rival = self.describe(&mut table, FolderName::new(dir, &names.shown))?;
+        drop(table);
+
+        let is_own = stored == Some((FileKind::Dir, None)) && rival.is_none();
+        Ok((is_own && !self.is_local(dir, &names)?).then_some(names))
+    }
+
+    /// Returns the stored name for a name in the folder, or `None` for the stored name of a trash that shows under another.
+    pub(super) fn to_stored(self, dir: InodeNumber, name: &[u8]) -> FsResult<Option<EntryName>> {
+        let name = EntryName::new(name)?;
+        if !self.may_concern(dir, name.as_bytes()) {
+            return Ok(Some(name));
+        }
+        Ok(match self.find_shown(dir)? {
+            Some(trash) if name == trash.shown => Some(trash.stored),
+            Some(_) => None,
+            None => Some(name),
+        })
+    }
+
+    /// Like [`Self::to_stored`], for a name that is to change.
+    pub(super) fn require_stored(self, dir: InodeNumber, name: &[u8]) -> FsResult<EntryName> {
+        self.to_stored(dir, name)?.ok_or(VolumeError::Exists)
+    }
+
+    /// Returns the name under which a new directory is stored.
+    pub(super) fn name_new_directory(
+        self,
+        dir: InodeNumber,
+        name: &[u8],
+        caller: CallerCredentials,
+    ) -> FsResult<EntryName> {
+        let name = self.require_stored(dir, name)?;
+        let is_candidate = caller.uid == self.0.owner.uid && self.may_concern(dir, name.as_bytes());
+        let names = is_candidate.then(|| self.names_in(dir)).flatten();
+        let Some(names) = names.filter(|names| names.shown == name) else {
+            return Ok(name);
+        };
+        if self.is_local(dir, &names)? {
+            return Ok(name);
+        }
+
+        let mut table = self.0.volume.lock();
+        // An older release shows the stored name, and would make a second trash for the same user id.
+        let has_old_members = table
+            .view
+            .rules()
+            .is_some_and(|rules| rules < MergeRules::V4);
+        let mut is_taken = false;
+        for name in [&names.stored, &names.shown] {
+            is_taken |= self
+                .describe(&mut table, FolderName::new(dir, name))?
+                .is_some();
+        }
+        if has_old_members || is_taken || self.is_known_by_id(&mut table)? {
+            return Ok(name);
+        }
+        Ok(names.stored)
+    }
+
+    /// Returns whether the top of the folder, or an entry there, has the node's user as its fixed owner. That user then
+    /// also works on a node that root runs, and needs the trash under her own id there.
+    fn is_known_by_id(self, table: &mut InodeTable) -> FsResult<bool> {
+        self.0.refresh_root(table, ROOT_INO)?;
+        let mut owners = vec![table.inode(ROOT_INO)?.attr.uid];
+        for entry in table.list(self.0.volume.cx(), ROOT_INO)? {
+            owners.push(match entry.ino {
+                Some(ino) => table.inode(ino)?.attr.uid,
+                None => entry.shown.and_then(|shown| shown.uid),
+            });
+        }
+        Ok(owners.contains(&Some(self.0.owner.uid)))
+    }
+
+    /// Returns whether a program gives the stored name to a directory of its own, which must not turn into the own trash.
+    pub(super) fn is_stored_name(self, dir: InodeNumber, name: &[u8]) -> bool {
+        self.may_concern(dir, name)
+            && self
+                .names_in(dir)
+                .is_some_and(|names| names.stored.as_bytes() == name)
+    }
+
+    /// Gives the own trash its name in a listing.
+    pub(super) fn rename_in(self, dir: InodeNumber, entries: &mut [ReaddirEntry]) -> FsResult<()> {
+        let Some(trash) = self.find_shown(dir)? else {
+            return Ok(());
+        };
+        if let Some(entry) = entries.iter_mut().find(|entry| entry.name == trash.stored) {
+            *entry = ReaddirEntry::new(entry.ino, trash.shown, entry.kind);
+            entries.sort_unstable_by_key(|entry| entry.cookie);
+        }
+        Ok(())
+    }
+
+    /// Returns the name under which the folder shows a stored name.
+    #[must_use]
+    pub fn to_shown(self, dir: InodeNumber, name: EntryName) -> EntryName {
+        if !self.may_concern(dir, name.as_bytes()) {
+            return name;
+        }
+        match self.find_shown(dir) {
+            Ok(Some(trash)) => trash.shown,
+            _ => name,
+        }
+    }
+
+    /// Returns the other name of the own trash, which a change of `name` can make appear or disappear.
+    #[must_use]
+    pub fn find_other_name(self, dir: InodeNumber, name: &EntryName) -> Option<EntryName> {
+        if !self.may_concern(dir, name.as_bytes()) {
+            return None;
+        }
+        let TrashNames { stored, shown } = self.names_in(dir)?;
+        Some(if *name == stored { shown } else { stored })
+    }
+}
