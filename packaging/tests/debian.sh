@@ -284,7 +284,13 @@ test_service_command() {
     # This program is outside the package, and its state directory has no unit yet.
     quietly three 'cp /usr/bin/cellfs /opt; /opt/cellfs serve --state /srv/other --listen 127.0.0.1:4002
         /opt/cellfs service enable --state /srv/other'
+    # A path in the configuration file is relative to the directory of the start.
+    quietly three 'mkdir "/srv/Bücher 1%"; cd "/srv/Bücher 1%"; echo "checkout = \"files\"" >node.toml
+        cellfs serve --config node.toml --state /srv/relative --listen 127.0.0.1:4003; cellfs service enable --state /srv/relative'
+    expect_in '/srv/Bücher 1%/files' "$(on three 'systemctl show -p RequiresMountsFor "cellfs-*" --all')"
     reboot_machine three 10.0.0.3
+    wait_until prints '/srv/Bücher 1%/files' on three 'cellfs status --json --state /srv/relative | sed -n "s/.*\"checkout\": \"\(.*\)\".*/\1/p"'
+    quietly three 'cellfs node stop --state /srv/relative && cellfs service disable --state /srv/relative'
     wait_until prints kept on three 'cat /root/cell/f'
     wait_until prints mine as_anna three 'cat ~/files/f'
     wait_until on three 'systemctl is-active cellfs && cellfs status --state /srv/other'
@@ -298,6 +304,25 @@ test_service_command() {
     expect_in 'a service starts the node' "$(on three 'cellfs doctor || true')"
     expect_no_ticket_in_journal three
     quietly three 'systemctl reload cellfs'
+
+    step 'programs of users save at a shutdown, and a node that waits for its admission blocks no login'
+    local saver='trap "sleep 3; echo saved >$1; exit" TERM; touch $1; while :; do sleep 0.1; done'
+    on three "echo ${saver@Q} >/opt/saver
+        systemd-run -q --slice user-0.slice -p KillMode=mixed sh /opt/saver /root/cell/saved"
+    as_anna three 'systemd-run -q --user -p KillMode=mixed sh /opt/saver ~/files/saved'
+    wait_until on three 'test -e /root/cell/saved'
+    wait_until as_anna three 'test -e ~/files/saved'
+    # The test waits for multi-user.target after a boot, so this unit must not belong to that.
+    on three 'cp /usr/lib/systemd/system/cellfs.service /etc/systemd/system/waiting.service
+        sed -i "s|^ExecStart=.*|ExecStart=/usr/bin/cellfs serve -f --state /srv/waiting --listen 127.0.0.1:4004 --join 127.0.0.1:4005|
+            s|^WantedBy=.*|WantedBy=systemd-logind.service|" /etc/systemd/system/waiting.service
+        systemctl -q enable waiting'
+    reboot_machine three 10.0.0.3
+    wait_until prints saved on three 'cat /root/cell/saved'
+    wait_until prints saved as_anna three 'cat ~/files/saved'
+    expect $'activating\nactive' on three 'systemctl is-active waiting systemd-user-sessions'
+    on three 'systemctl -q disable --now waiting'
+    wait_until on three 'systemctl is-active cellfs-trip && systemctl is-active cellfs-work && cellfs status --state /srv/other'
 
     step 'after cellfs service disable, a boot starts no node'
     # A running service keeps its unit.

@@ -26,6 +26,7 @@ use super::config::keys::{FOLDER_KEYS, SettingKey};
 use super::config::last_start::LastStart;
 use super::config::stored::{StoredSettings, read_table};
 use super::output::{print_line, print_note};
+use super::paths::{lexical, quoted};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ServiceSubcommand {
@@ -231,15 +232,57 @@ fn make_plan(
             });
         }
     }
+
+    let program = std::env::current_exe()?;
+    let content_dir = status.content_disk.as_ref().map(|disk| disk.dir.clone());
+    let working_dir = find_working_dir(start, &folders)?;
+    let base = working_dir.as_deref().unwrap_or_else(|| Path::new("/"));
+    let given = Vec::from_iter(start.list_named_paths().iter().map(|path| base.join(path)));
+    let mut named_paths = Vec::from_iter(given.iter().map(|path| lexical(path)));
+    // systemd does not follow a symbolic link to the disk that it leads to.
+    let all = given.iter().chain([&status.state]).chain(&start.file);
+    for path in all.chain(&content_dir) {
+        let real = path.canonicalize().ok();
+        named_paths.extend(real.filter(|real| *real != lexical(path)));
+    }
     Ok(ServicePlan {
-        program: std::env::current_exe()?,
+        program,
         is_for_user: service.user.is_some(),
         state: status.state.clone(),
         config: start.file.clone(),
-        content_dir: status.content_disk.as_ref().map(|disk| disk.dir.clone()),
-        named_paths: start.list_named_paths(),
+        content_dir,
+        named_paths,
+        working_dir,
         folders,
     })
+}
+
+/// Returns the directory in which the service must start, so that the relative paths of its settings keep their meaning.
+fn find_working_dir(
+    start: &LastStart,
+    folders: &[ServiceFolder],
+) -> CommandResult<Option<PathBuf>> {
+    let paths = start.list_named_paths();
+    let Some(relative) = paths.iter().find(|path| path.is_relative()) else {
+        return Ok(None);
+    };
+    let is_usable = |dir: &PathBuf| {
+        dir.is_dir()
+            && dir
+                .to_str()
+                .is_some_and(|text| !text.contains(char::is_control))
+            && !folders.iter().any(|folder| dir.starts_with(&folder.dir))
+    };
+    if let Some(dir) = start.working_dir().filter(is_usable) {
+        return Ok(Some(dir));
+    }
+    let what = format!(
+        "the settings have the relative path {}, and the service cannot start in the directory that it refers to",
+        quoted(relative)
+    );
+    Err(CommandError::failed(what).hint(
+        "write the absolute path into the configuration file, restart the node, and repeat this command",
+    ))
 }
 
 fn enable(args: &StateArgs) -> CommandResult<()> {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use cellfs_base::config::paths::expand_home;
 use cellfs_base::format;
 use cellfs_base::state_file::StateFormat;
 use cellfs_control::failure::CommandResult;
@@ -21,6 +22,10 @@ use crate::cli::configuration::NodeArgs;
 
 /// The settings that only a node's first start needs.
 const JOINING_KEYS: [&str; 5] = ["state", "join", "join-timeout", "token", "discover"];
+
+/// The entry of a record's settings that has the working directory, if a path in a file is relative. No setting has
+/// this name, so earlier releases pass over it.
+const WORKING_DIR_KEY: &str = "working directory";
 
 const FILE_NAME: &str = "last-start";
 const FILE_FORMAT: StateFormat = StateFormat::new(format::LAST_START);
@@ -91,7 +96,7 @@ impl SettingSources {
         }
 
         let file = matches.get_one::<PathBuf>("config").cloned();
-        let file = file.and_then(|file| cellfs_base::config::paths::expand_home(file).ok());
+        let file = file.and_then(|file| expand_home(file).ok());
         sources.file = file.and_then(|file| std::path::absolute(file).ok());
         sources
     }
@@ -167,12 +172,30 @@ pub(in crate::cli) struct LastStart {
 impl LastStart {
     /// Describes the start of this process.
     pub(in crate::cli) fn new(sources: SettingSources, exposure: NodeExposure) -> Self {
-        Self {
+        let mut start = Self {
             pid: std::process::id(),
             file: sources.file,
             settings: sources.settings,
             exposure,
+        };
+        if start
+            .list_named_paths()
+            .iter()
+            .any(|path| path.is_relative())
+            && let Ok(dir) = std::env::current_dir()
+        {
+            let values = vec![dir.display().to_string()];
+            let origin = SettingOrigin::File;
+            let setting = SettingValue { values, origin };
+            start.settings.insert(WORKING_DIR_KEY.to_owned(), setting);
         }
+        start
+    }
+
+    /// Returns the directory at which the relative ones of [`Self::list_named_paths`] start.
+    pub(in crate::cli) fn working_dir(&self) -> Option<PathBuf> {
+        let setting = self.settings.get(WORKING_DIR_KEY)?;
+        setting.values.first().map(PathBuf::from)
     }
 
     /// Returns `None` if the record is missing or damaged.
@@ -225,13 +248,14 @@ impl LastStart {
 
     /// Lists the files and directories that the settings name.
     pub(in crate::cli) fn list_named_paths(&self) -> Vec<PathBuf> {
-        let keys = SettingKey::list().filter(SettingKey::takes_path);
+        // The service names the state directory by itself.
+        let keys = SettingKey::list().filter(|key| key.takes_path() && key.name != "state");
         let values = keys
             .filter_map(|key| self.settings.get(key.name))
             .flat_map(|setting| &setting.values);
         values
-            .map(PathBuf::from)
-            .filter(|path| path.is_absolute())
+            .filter(|value| !value.is_empty())
+            .filter_map(|value| expand_home(value.into()).ok())
             .collect()
     }
 

@@ -29,6 +29,8 @@ pub(super) struct ServicePlan {
     pub(super) content_dir: Option<PathBuf>,
     /// The further files and directories that the settings name.
     pub(super) named_paths: Vec<PathBuf>,
+    /// The directory at which the relative paths of the configuration file start, if it has any. It is valid text.
+    pub(super) working_dir: Option<PathBuf>,
     pub(super) folders: Vec<ServiceFolder>,
 }
 
@@ -65,7 +67,7 @@ fn quote_argument(word: impl AsRef<OsStr>) -> String {
 }
 
 impl ServicePlan {
-    /// Returns the unit of the package without its commands, which the drop-in file has.
+    /// Returns the unit of the package without the commands that the drop-in file has.
     pub(super) fn render_unit(&self) -> String {
         let unit = if self.is_for_user {
             USER_UNIT
@@ -73,7 +75,7 @@ impl ServicePlan {
             SYSTEM_UNIT
         };
         let is_kept = |line: &&str| {
-            !["#", "Exec", "StateDirectory"]
+            !["#", "ExecStart", "ExecReload", "StateDirectory"]
                 .iter()
                 .any(|start| line.starts_with(start))
         };
@@ -98,6 +100,12 @@ impl ServicePlan {
             ]
             .map(str::to_owned),
         );
+
+        if let Some(dir) = &self.working_dir {
+            // This setting takes no quotes. The slash protects a space or a backslash at the end.
+            let dir = dir.display().to_string().replace('%', "%%");
+            lines.push(format!("WorkingDirectory={}/", dir.trim_end_matches('/')));
+        }
 
         let program = quote(&self.program);
         let state = format!("--state {}", quote_argument(&self.state));
@@ -167,6 +175,36 @@ mod tests {
             r#""/Bücher/a \"b\\ %%h""#
         );
         assert_eq!(quote_path(Path::new("/disk/a\nb/c")), r#""/disk""#);
+    }
+
+    fn plan(is_for_user: bool) -> ServicePlan {
+        ServicePlan {
+            program: "/usr/bin/cellfs".into(),
+            is_for_user,
+            state: "/state".into(),
+            config: None,
+            content_dir: None,
+            named_paths: vec!["/disk/100% a/cert.pem".into()],
+            working_dir: Some("/disk/100% a".into()),
+            folders: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_written_unit_waits_for_the_sessions_only_when_it_stops() {
+        for is_for_user in [false, true] {
+            let unit = plan(is_for_user).render_unit();
+            let commands = Vec::from_iter(unit.lines().filter(|line| line.starts_with("Exec")));
+            assert!(commands.len() == 1 && commands[0].starts_with("ExecStop="));
+            assert!(!unit.contains("Before="));
+        }
+    }
+
+    #[test]
+    fn relative_paths_keep_their_directory() {
+        let text = plan(false).render_drop_in();
+        assert!(text.contains("\nWorkingDirectory=/disk/100%% a/\n"));
+        assert!(text.contains("\nRequiresMountsFor=\"/disk/100%% a/cert.pem\"\n"));
     }
 
     #[test]
