@@ -189,3 +189,34 @@ fn a_node_that_has_left_returns_only_on_purpose() {
     leave(setup.clone().join(&first.invite(1)).start());
     wait_connected(&setup.clone().args(["--new-identity"]).start(), 1);
 }
+
+#[test]
+fn a_secret_with_a_lookalike_character_is_named_and_still_works() {
+    let lab = TestCluster::new();
+    let pasted = SECRET.replacen(' ', "\u{a0}", 1);
+    let host = format!("127.0.0.1:{}", free_port());
+    let first = lab.node("n1").serve().listen(&host);
+    let first = first.args(["--secret", &pasted]).start();
+    let log = first.log();
+    assert!(
+        log.contains("a no-break space") && !log.contains("battery"),
+        "{log}"
+    );
+
+    std::fs::write(lab.path("secret"), &pasted).expect("written");
+    let file = lab.path("secret").display().to_string();
+    let second = lab.node("n2").serve();
+    let second = second
+        .args(["--secret-file", &file, "--join", &host])
+        .start();
+    wait_connected(&second, 1);
+
+    let decomposed = format!("{SECRET} cafe\u{301}");
+    let third = lab.node("n3").serve();
+    let cause = "belongs to a cell without one; this node's secret has decomposed accents";
+    assert_refused(
+        third.args(["--secret", &decomposed, "--join", &host]),
+        5,
+        cause,
+    );
+}

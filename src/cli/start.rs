@@ -29,6 +29,7 @@ use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::lifecycle::AttachCommand;
 use cellfs_services::members::commands::{MemberRole, MountTicketCommand, ReconnectCommand};
 use cellfs_services::members::identity_mark;
+use cellfs_services::members::join_target::JoinTarget;
 use cellfs_services::volumes::commands::{DefaultBranchCommand, ListVolumesCommand};
 use cellfs_services::volumes::reports::VolumeSummary;
 use clap::Args;
@@ -297,6 +298,7 @@ fn prepare_new_identity(args: &NodeArgs, options: &mut NodeOptions) -> CommandRe
 
     options.takes_new_identity = true;
     if !args.detached && ControlClient::try_connect(&options.state)?.is_some() {
+        JoinTarget::list_for_new_identity(options)?;
         print_note("stopping the node, which runs with the old identity");
         umount::stop(&StateArgs {
             state: Some(options.state.clone()),

@@ -7,16 +7,16 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use cellfs_base::cell_secret::CellSecret;
 use cellfs_base::config::NodeOptions;
-use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::{named_cells, tasks, timeouts};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::ReadinessReporter;
-use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig, PeerRefusal, PeersError};
+use cellfs_network::peers::{CellMembership, PeerConfig, PeerRefusal, PeersError};
 use cellfs_services::backups::rescue::refuse_former_secret;
 use cellfs_services::members::join_target::JoinTarget;
+use cellfs_services::members::secret::SecretKey;
+use cellfs_services::members::secret_lookalikes;
 use cellfs_services::volumes::awaited::AwaitedMarks;
 
 use super::lone_join;
@@ -36,28 +36,6 @@ pub(super) enum MembershipOrigin {
     Founded,
     /// The node has signed its own certificate with a chosen secret. The cell may be new or old.
     SelfAdmitted,
-}
-
-/// The key of a secret, and the cell that the secret is for.
-pub(super) struct SecretKey {
-    pub(super) cell: NodeId,
-    pub(super) key: NodeKey,
-}
-
-impl SecretKey {
-    pub(super) fn derive(secret: &CellSecret) -> Self {
-        let key = NodeKey::from_seed(secret.derive_seed());
-        let cell = match secret {
-            CellSecret::Chosen(_) => key.node(),
-            CellSecret::Issued { cell, .. } => *cell,
-        };
-        Self { cell, key }
-    }
-
-    /// Whether the secret is the cell's own key, whose holder admits itself.
-    pub(super) fn is_chosen(&self) -> bool {
-        self.cell == self.key.node()
-    }
 }
 
 /// Loads, joins or founds the cell.
@@ -88,6 +66,7 @@ pub(super) async fn load_or_join_cell(
         (Some(secret), Ok(cell)) if secret.cell != cell.id() => {
             let state = options.state.display();
             let what = format!("the secret is for another cell than the one in {state}");
+            let what = secret_lookalikes::explain(&what, options);
             return Err(CommandError::usage(what).hint(format!(
                 "only `cellfs node secret replace` changes the secret of a cell. To move this node and its \
                  files to the other cell, remove {state}/cell"
@@ -103,6 +82,12 @@ pub(super) async fn load_or_join_cell(
         (Some(secret), Err(PeersError::NoCell)) if secret.is_chosen() => {
             refuse_former_secret(&options.state, secret.cell)?;
             marks.begin_join()?;
+            // No refusal, because the node cannot know whether a cell with exactly this secret exists.
+            if let Some(cause) = secret_lookalikes::describe(options) {
+                readiness.note(format!(
+                    "Warning: {cause}. Give every node the same bytes, or start again with a secret of plain letters and digits."
+                ));
+            }
             let cell = CellMembership::admit_self(config, &secret.key)?;
             return Ok((cell, MembershipOrigin::SelfAdmitted));
         }

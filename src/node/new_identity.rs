@@ -13,8 +13,9 @@ use cellfs_control::readiness::ReadinessReporter;
 use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig, PeerRefusal, PeersError};
 use cellfs_services::members::identity_mark;
 use cellfs_services::members::join_target::JoinTarget;
+use cellfs_services::members::secret::SecretKey;
 
-use super::join::{SecretKey, join_with_retries};
+use super::join::join_with_retries;
 use super::lone_join::{STAGING_DIR, discard_staged, exchange_membership};
 use super::start::peer_config;
 
@@ -25,11 +26,7 @@ pub(super) async fn replace_key(
     options: &NodeOptions,
     readiness: &ReadinessReporter,
 ) -> CommandResult<NodeKey> {
-    let (targets, failures) = JoinTarget::parse_all(&options.join);
-    if let Some(failure) = failures.into_iter().next().filter(|_| targets.is_empty()) {
-        return Err(failure);
-    }
-
+    let targets = JoinTarget::list_for_new_identity(options)?;
     let state = &options.state;
     let former_key = NodeKey::load_or_create(&state.join(KEY_FILE))?;
     let staging = state.join(STAGING_DIR);
@@ -42,27 +39,13 @@ pub(super) async fn replace_key(
         ..config.clone()
     };
 
-    // The files would go to whichever cell the ticket is for.
-    let own_cell = CellMembership::stored_id(state);
     let secret = options.secret.as_ref().map(SecretKey::derive);
-    let tickets = targets.iter().filter_map(JoinTarget::ticket);
-    let mut cells = tickets
-        .map(|ticket| ticket.cell)
-        .chain(secret.as_ref().map(|secret| secret.cell));
-    let joined = if cells.any(|cell| own_cell.is_some_and(|own| own != cell)) {
-        let what = format!(
-            "the ticket or the secret is for another cell than the one in {}",
-            state.display()
-        );
-        Err(CommandError::failed(what)
-            .hint("make the ticket on a member of this node's cell: cellfs invite"))
-    } else if let Some(secret) = secret.as_ref().filter(|secret| secret.is_chosen())
+    let joined = if let Some(secret) = secret.as_ref().filter(|secret| secret.is_chosen())
         && JoinTarget::list_tickets(options).is_empty()
         && matches!(
             CellMembership::load(&former_key, state),
             Err(PeersError::CellEnded(_) | PeersError::Refused(PeerRefusal::Left))
-        )
-    {
+        ) {
         // A node that has left comes back as a new one would, because no member admits by a chosen secret.
         CellMembership::admit_self(&staged, &secret.key).map_err(CommandError::from)
     } else {

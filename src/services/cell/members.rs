@@ -10,6 +10,7 @@ pub mod join_target;
 pub mod known_acts;
 mod reconnect;
 pub mod secret;
+pub mod secret_lookalikes;
 mod seek;
 pub mod standing;
 pub mod state_keys;

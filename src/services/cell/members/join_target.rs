@@ -3,7 +3,10 @@
 use cellfs_base::config::NodeOptions;
 use cellfs_base::pasted;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_network::peers::InviteTicket;
+use cellfs_network::peers::{CellMembership, InviteTicket};
+
+use super::secret::SecretKey;
+use super::secret_lookalikes;
 
 /// One value of `--join`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +67,35 @@ impl JoinTarget {
             }
         }
         (targets, failures)
+    }
+
+    /// Returns the targets at which a node asks for a new identity. Blocking.
+    ///
+    /// # Errors
+    /// Fails if no target is valid, or if a ticket or the secret is for another cell, to which the files would then go.
+    pub fn list_for_new_identity(options: &NodeOptions) -> CommandResult<Vec<Self>> {
+        let (targets, failures) = Self::parse_all(&options.join);
+        if let Some(failure) = failures.into_iter().next().filter(|_| targets.is_empty()) {
+            return Err(failure);
+        }
+
+        let own_cell = CellMembership::stored_id(&options.state);
+        let mut tickets = Self::list_tickets(options);
+        tickets.extend(targets.iter().filter_map(Self::ticket).cloned());
+        let mut cells = Vec::from_iter(tickets.iter().map(|ticket| ticket.cell));
+        let secret = options.secret.as_ref().map(SecretKey::derive);
+        cells.extend(secret.map(|secret| secret.cell));
+        if own_cell.is_none_or(|own| cells.iter().all(|cell| *cell == own)) {
+            return Ok(targets);
+        }
+        let what = format!(
+            "the ticket or the secret is for another cell than the one in {}",
+            options.state.display()
+        );
+        Err(
+            CommandError::failed(secret_lookalikes::explain(&what, options))
+                .hint("make the ticket on a member of this node's cell: cellfs invite"),
+        )
     }
 
     /// Lists the tickets of a start. `--token` takes a whole ticket too.

@@ -23,6 +23,7 @@ use futures::future::{join, join_all};
 use super::MemberService;
 use super::host_names::KnownHostNames;
 use super::join_target::JoinTarget;
+use super::secret_lookalikes;
 use super::seek::{REPLACED_SECRET, seek_members};
 
 /// The pauses of the background task.
@@ -151,8 +152,17 @@ impl MemberService {
             // `read_only_warnings` explains these refusals.
             .filter(|(_, why)| !(self.is_read_only && *why == PeerRefusal::NotMember))
             .map(|(node, why)| format!("node {} refuses the connection: {why}", node.short()))
-            .chain(self.host_warnings.list())
+            .chain(self.describe_hosts())
             .collect()
+    }
+
+    /// Says what is wrong at the hosts of `--join`.
+    fn describe_hosts(&self) -> Vec<String> {
+        let mut warnings = self.host_warnings.list();
+        if !warnings.is_empty() {
+            warnings.extend(secret_lookalikes::describe(&self.options));
+        }
+        warnings
     }
 
     fn describe_new_start(&self) -> String {
@@ -168,7 +178,8 @@ impl MemberService {
         if self.options.secret.is_some() {
             let what =
                 "the node that --join names has another secret, or belongs to a cell without one";
-            return CommandError::refused(what).hint(self.describe_new_start());
+            return CommandError::refused(secret_lookalikes::explain(what, &self.options))
+                .hint(self.describe_new_start());
         }
         CommandError::failed(format!(
             "--join names another cell than the one in {}",

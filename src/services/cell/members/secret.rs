@@ -1,13 +1,44 @@
-//! Declares and serves `cellfs node secret replace`, and tells of a secret that is outdated.
+//! Derives the key of a secret, serves `cellfs node secret replace`, and tells of a secret that is outdated.
 
 use std::sync::Arc;
 
+use cellfs_base::cell_secret::CellSecret;
+use cellfs_base::id::NodeId;
 use cellfs_base::secret_text::SecretText;
 use cellfs_control::command;
 use cellfs_control::table::CommandTable;
+use cellfs_network::peers::NodeKey;
 use serde::{Deserialize, Serialize};
 
 use super::MemberService;
+
+/// The key of a secret, and the cell that the secret is for.
+#[derive(Debug)]
+pub struct SecretKey {
+    /// The id of the cell.
+    pub cell: NodeId,
+    /// The key that follows from the secret.
+    pub key: NodeKey,
+}
+
+impl SecretKey {
+    /// Derives the key, which takes some 50 ms for a chosen secret.
+    #[must_use]
+    pub fn derive(secret: &CellSecret) -> Self {
+        let key = NodeKey::from_seed(secret.derive_seed());
+        let cell = match secret {
+            CellSecret::Chosen(_) => key.node(),
+            CellSecret::Issued { cell, .. } => *cell,
+        };
+        Self { cell, key }
+    }
+
+    /// Whether the secret is the cell's own key, whose holder admits itself.
+    #[must_use]
+    pub fn is_chosen(&self) -> bool {
+        self.cell == self.key.node()
+    }
+}
 
 /// Voids the cell's secrets and issues a new one.
 #[derive(Debug, Serialize, Deserialize)]
