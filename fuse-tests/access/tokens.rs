@@ -147,3 +147,34 @@ fn git_and_git_lfs_follow_the_rights() {
         [403, 200]
     );
 }
+
+#[needs::programs("curl")]
+#[test]
+fn the_tokens_of_the_url_are_listed_and_replaced() {
+    let cluster = TestCluster::new();
+    let node = cluster.node("a").serve().start();
+    let read_tokens = |node: &harness::RunningNode| {
+        [&["volume", "url"][..], &["volume", "url", "--write"]].map(|words| {
+            let url = node.cli(words);
+            url.split([':', '@']).nth(2).expect("a token").to_owned()
+        })
+    };
+    let [read, write] = read_tokens(&node);
+    let list = node.cli(&["token", "list"]);
+    assert!(
+        list.contains("url:read") && list.contains("url:write"),
+        "{list}"
+    );
+    assert!(!list.contains(&read) && !list.contains(&write), "{list}");
+
+    node.cli(&["token", "remove", "url:write"]);
+    let [same, new] = read_tokens(&node);
+    assert_eq!(same, read);
+    let statuses = |node| [&read, &write, &new].map(|token| clone_status(node, token));
+    assert_eq!(statuses(&node), [200, 401, 200]);
+    node.cli(&["token", "remove", "url:read"]);
+    assert_eq!(statuses(&node), [401, 401, 200]);
+    let node = node.kill().start();
+    let statuses = [&read, &write, &new].map(|token| clone_status(&node, token));
+    assert_eq!(statuses, [401, 401, 200]);
+}

@@ -16,9 +16,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{
-    TextTable, format_time, or_text, print_json, print_json_list, print_line, print_note,
-};
+use super::output::{TextTable, format_time, or_text, print_json, print_line, print_note};
 use super::volume_paths::{resolve_in_folder, select_volume};
 
 #[derive(Debug, Subcommand)]
@@ -27,7 +25,7 @@ pub(super) enum TokenSubcommand {
     Create(NewTokenArgs),
     /// List the tokens and links, without their secrets
     List(OutputArgs),
-    /// Revoke a token or a link on all nodes
+    /// Revoke a token or a link on all nodes; url:read and url:write replace the tokens of `cellfs volume url`
     #[command(aliases = ["revoke", "rm", "delete"])]
     Remove {
         /// The token's name
@@ -159,6 +157,9 @@ fn revoke(name: String, show: &OutputArgs) -> CommandResult<()> {
     let name = &changed_token(&response)?.name;
     let consequence = "they accept the token until they reconnect";
     note_members(&response.unreached, consequence);
+    if !response.own_tokens.is_empty() {
+        print_note("The node has made a new token in its place, which `cellfs volume url` prints.");
+    }
     let report = json!({ "name": name, "unreached": response.unreached });
     show.print(&report, |_| print_line(format!("revoked {name}")))
 }
@@ -192,10 +193,17 @@ fn describe_rights(token: &TokenSummary) -> String {
 }
 
 fn list(show: &OutputArgs) -> CommandResult<()> {
-    let tokens = show.call(&ListTokensCommand)?.tokens;
+    let TokenResponse {
+        mut tokens,
+        own_tokens,
+        ..
+    } = show.call(&ListTokensCommand)?;
     if show.json {
-        return print_json_list("tokens", &tokens);
+        return print_json(&json!({ "tokens": tokens, "own_tokens": own_tokens }));
     }
+    let has_named = !tokens.is_empty();
+    let has_own = !own_tokens.is_empty();
+    tokens.extend(own_tokens);
     TextTable::new(&tokens)
         .column("NAME", |row| &row.name)
         .column("RIGHTS", describe_rights)
@@ -207,5 +215,14 @@ fn list(show: &OutputArgs) -> CommandResult<()> {
             or_text(row.expires.map(format_time), "never")
         })
         .column("STATE", |row| &row.state)
-        .print_or("There are no tokens. To make one: cellfs token create NAME")
+        .print()?;
+    if has_own {
+        print_note(
+            "url:read and url:write are the tokens of `cellfs volume url`, and work only on this node.",
+        );
+    }
+    if !has_named {
+        print_note("To make a token for all nodes: cellfs token create NAME");
+    }
+    Ok(())
 }

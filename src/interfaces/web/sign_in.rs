@@ -3,6 +3,7 @@
 //! Invariants: opening a link does not use it up, because chat programs open links to preview them.
 //! Nothing here tells a stranger about the node.
 
+use cellfs_services::tokens::own::OwnToken;
 use hyper::{HeaderMap, Response, StatusCode, header};
 use maud::html;
 
@@ -83,7 +84,7 @@ pub(super) fn submit(
         if !gateway.sessions.spend_link(fields.bytes("link")) {
             return Err(spent_link());
         }
-        gateway.tokens.secrets.write.clone()
+        gateway.tokens.own_secret(OwnToken::Write)
     } else {
         fields.text("token").unwrap_or_default()
     };

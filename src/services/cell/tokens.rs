@@ -1,8 +1,7 @@
 //! Decides what a token permits.
 //!
-//! The named tokens of the cell come from the settings. The two tokens of `cellfs volume url` are valid on
-//! this node only, and are stored in the state directory, readable only by the owner. An SSH key stands
-//! in for the token that it is attached to.
+//! The named tokens of the cell come from the settings. The two tokens of `cellfs volume url` are the node's
+//! [`own`]. An SSH key stands in for the token that it is attached to.
 
 mod address;
 pub mod allowance;
@@ -10,6 +9,7 @@ pub mod bindings;
 pub mod commands;
 pub mod links;
 pub mod named;
+pub mod own;
 pub mod passwords;
 mod paths;
 pub mod reach;
@@ -17,17 +17,17 @@ pub mod ssh_keys;
 
 use std::fmt;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Arc, RwLock};
 
 use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::clock;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::{read_lock, write_lock};
-use cellfs_base::{clock, durable, text_file};
 
 use self::named::{NamedToken, SECRET_PREFIX, TokenHash, TokenIndex, hash_secret};
+use self::own::{OwnToken, OwnTokens};
 use self::passwords::GuessLimits;
 use crate::members::MemberService;
 use crate::settings::SettingsService;
@@ -52,13 +52,7 @@ impl fmt::Debug for TokenService {
 
 /// The tokens that the node accepts.
 pub struct AccessTokens {
-    pub(crate) read: String,
-    /// The secret of the built-in token that may write.
-    pub write: String,
-    /// The hashes of `read` and `write`. Comparing hashes reveals no secret through timing.
-    hashes: [TokenHash; 2],
-    /// The Unix time at which `read` and `write` were made.
-    created: i64,
+    own: OwnTokens,
     /// Rebuilt by the first request after the settings change.
     named: RwLock<TokenIndex>,
     /// Signs the credentials of SSH sessions and of unlocked links, which thus are valid in this process only.
@@ -85,36 +79,11 @@ pub fn now_s() -> i64 {
     clock::now_ns() / 1_000_000_000
 }
 
-fn generate_token() -> io::Result<String> {
-    let text = data_encoding::BASE32_NOPAD.encode(&random_bytes::<20>()?);
-    Ok(text.to_ascii_lowercase())
-}
-
 impl AccessTokens {
-    /// Loads the tokens, or generates and saves new tokens.
+    /// Loads the node's own tokens, or generates and saves new ones.
     pub(crate) fn load_or_create(path: &Path) -> io::Result<Self> {
-        if let Ok(text) = text_file::read(path)
-            && let [read, write] = *text.split_whitespace().collect::<Vec<_>>()
-            && read.len() == 32
-            && write.len() == 32
-        {
-            return Self::new(read.to_owned(), write.to_owned(), path.metadata()?.mtime());
-        }
-        if path.exists() {
-            tracing::warn!(path = %path.display(), "the file does not hold two tokens of 32 characters and is replaced; `cellfs volume url` prints the new URL");
-        }
-        let t = Self::new(generate_token()?, generate_token()?, now_s())?;
-        let text = format!("{}\n{}\n", t.read, t.write);
-        durable::replace(path, text.as_bytes(), 0o600)?;
-        Ok(t)
-    }
-
-    fn new(read: String, write: String, created: i64) -> io::Result<Self> {
         Ok(Self {
-            hashes: [hash_secret(&read), hash_secret(&write)],
-            read,
-            write,
-            created,
+            own: OwnTokens::load_or_create(path)?,
             named: RwLock::default(),
             session_key: random_bytes()?,
             guesses: GuessLimits::default(),
@@ -127,15 +96,9 @@ impl TokenService {
     /// request that takes long asks again before it changes anything.
     pub fn authorize(&self, token: &str) -> Option<AccessGrant> {
         let hash = hash_secret(token);
-        let own = |rights| AccessGrant::unscoped(&self.options.name, rights);
-        let mut grant = match self.secrets.hashes {
-            [read, _] if read == hash => own(AccessRights::Read),
-            // The token of a node has no more rights than that node.
-            [_, write] if write == hash => match self.members.refuse_if_writer() {
-                Ok(()) => own(AccessRights::Admin),
-                Err(_) => own(AccessRights::Write),
-            },
-            _ => match self.verify_credential(token) {
+        let mut grant = match self.secrets.own.find(&hash) {
+            Some(own) => AccessGrant::unscoped(&self.options.name, self.rights_of(own)),
+            None => match self.verify_credential(token) {
                 Some(secret) if secret.starts_with(SECRET_PREFIX) => {
                     self.find_named(&hash_secret(secret), |link| link.grant.clone())?
                 }
@@ -147,12 +110,27 @@ impl TokenService {
             return None;
         }
         // The node's own tokens and the keys in its settings have no record.
-        grant.created.get_or_insert(self.secrets.created);
+        grant.created.get_or_insert(self.secrets.own.created());
         if self.members.is_read_only {
             grant.rights = AccessRights::Read;
             grant.is_node_read_only = true;
         }
         Some(grant)
+    }
+
+    /// Returns the secret of one of the node's own tokens.
+    pub fn own_secret(&self, token: OwnToken) -> String {
+        self.secrets.own.secret(token)
+    }
+
+    /// The token of a node has no more rights than that node.
+    fn rights_of(&self, token: OwnToken) -> AccessRights {
+        match token {
+            OwnToken::Write if self.members.is_read_only => AccessRights::Read,
+            OwnToken::Write if self.members.refuse_if_writer().is_ok() => AccessRights::Admin,
+            OwnToken::Write => AccessRights::Write,
+            OwnToken::Read => AccessRights::Read,
+        }
     }
 
     fn authorize_named(&self, hash: &TokenHash) -> Option<AccessGrant> {

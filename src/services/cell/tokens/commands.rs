@@ -18,6 +18,7 @@ use super::bindings::TargetPresence;
 use super::named::{
     NamedToken, TokenHash, TokenRecord, format_secret, hash_secret, list_tokens, token_key,
 };
+use super::own::OwnToken;
 use super::reach::ReachCommand;
 use super::{TokenService, address, allowance, now_s, random_bytes};
 use crate::blocking::Blocking;
@@ -110,6 +111,9 @@ pub struct TokenSummary {
 pub struct TokenResponse {
     /// All tokens, or the created or revoked token.
     pub tokens: Vec<TokenSummary>,
+    /// The node's own tokens, or the one that has replaced a revoked one. An older node leaves them out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub own_tokens: Vec<TokenSummary>,
     /// The secret of a new token.
     pub secret: Option<String>,
     /// The names of the members that get the change when they reconnect.
@@ -154,6 +158,7 @@ impl TokenService {
         table.add(self, |this, ListTokensCommand| async move {
             Ok(TokenResponse {
                 tokens: this.blocking(|this| this.summarize_with_targets()).await?,
+                own_tokens: OwnToken::ALL.map(|own| this.summarize_own(own)).into(),
                 ..TokenResponse::default()
             })
         });
@@ -164,7 +169,7 @@ impl TokenService {
             let volume = command.volume.unwrap_or_else(|| this.volumes.default_id());
             let host = command.host.as_deref();
             if command.write {
-                this.url_with_token(&volume, &this.secrets.write, host)
+                this.url_with_token(&volume, &this.own_secret(OwnToken::Write), host)
             } else {
                 this.read_url(&volume, host)
             }
@@ -213,7 +218,42 @@ impl TokenService {
         })
     }
 
-    async fn revoke_token(&self, name: &str) -> CommandResult<TokenResponse> {
+    fn summarize_own(&self, token: OwnToken) -> TokenSummary {
+        TokenSummary {
+            name: token.name().to_owned(),
+            rights: self.rights_of(token),
+            volume: None,
+            volume_name: None,
+            path: VolumePath::default(),
+            created: self.secrets.own.created(),
+            expires: None,
+            node: self.members.id().to_string(),
+            state: TokenState::Valid,
+            terms: Some(TokenTerms::default()),
+            uploaded_bytes: None,
+        }
+    }
+
+    /// Replaces one of the node's own tokens. Every member may do that, because no other node accepts them.
+    async fn replace_own(self: &Arc<Self>, token: OwnToken) -> CommandResult<TokenResponse> {
+        let revoked = TokenSummary {
+            state: TokenState::Revoked,
+            ..self.summarize_own(token)
+        };
+        self.volumes.make_room().await?;
+        self.blocking(move |this| Ok(this.secrets.own.replace(token)?))
+            .await?;
+        Ok(TokenResponse {
+            tokens: vec![revoked],
+            own_tokens: vec![self.summarize_own(token)],
+            ..TokenResponse::default()
+        })
+    }
+
+    async fn revoke_token(self: &Arc<Self>, name: &str) -> CommandResult<TokenResponse> {
+        if let Some(own) = OwnToken::ALL.into_iter().find(|own| own.name() == name) {
+            return self.replace_own(own).await;
+        }
         self.members.require_administrator()?;
         let mut tokens = self.summarize_tokens(Some(name));
         // The message does not repeat the argument, which may be a secret given by mistake.
@@ -345,7 +385,7 @@ impl TokenService {
 
     /// Returns the URL with which git clients can read a volume.
     pub fn read_url(&self, volume: &VolumeName, host: Option<&str>) -> CommandResult<String> {
-        self.url_with_token(volume, &self.secrets.read, host)
+        self.url_with_token(volume, &self.own_secret(OwnToken::Read), host)
     }
 
     fn url_with_token(
