@@ -635,3 +635,65 @@ fn the_previous_version_precedes_a_save_that_removes_its_file() {
     ]);
     assert_eq!(node.read("doc"), "old");
 }
+
+#[needs::fuse]
+#[test]
+fn the_log_names_renames_and_temporary_files_are_listed_last() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    for script in [
+        "mkdir dir; echo 1 >dir/file; echo 2 >a; echo 3 >letter; for n in 1 2 3; do echo $n >.$n.swp; done",
+        "mv a b",
+        "mv dir moved",
+        "rm letter",
+        "rm .*.swp",
+    ] {
+        harness::shell::sh(node.dir(), script);
+        node.cli(&["sync"]);
+    }
+    let log = node.cli(&["log"]);
+    assert!(log.contains("renamed a to b\n"), "{log}");
+    assert!(log.contains("renamed dir/ to moved/\n"), "{log}");
+
+    let deleted = json(&node, &["deleted", "-n", "2"]);
+    let paths = [0, 1].map(|index| deleted["files"][index]["path"].as_str().expect("a path"));
+    assert!(
+        paths[0] == "letter" && paths[1].ends_with(".swp"),
+        "{deleted}"
+    );
+    assert_eq!(deleted["more"], true);
+}
+
+#[needs::fuse]
+#[test]
+fn a_deleted_branch_is_listed_with_the_command_that_brings_it_back() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    node.write("file", "text");
+    node.cli(&["sync"]);
+    let url = node.url("cell");
+    let [work, other] = ["work", "other"].map(|name| {
+        git::git(&lab.path(""), &["clone", "-q", &url, name]);
+        lab.path(name)
+    });
+    let mut tip = String::new();
+    for text in ["first", "second"] {
+        fs::write(work.join("draft"), text).expect("written");
+        tip = git::commit_all(&work, text);
+        git::git(&work, &["push", "-q", "origin", "HEAD:refs/heads/draft"]);
+    }
+    assert_eq!(json(&node, &["deleted"])["refs"], Value::Null);
+    git::git(&work, &["push", "-q", "origin", ":draft"]);
+
+    let node_refs = json(&node, &["deleted"])["refs"].clone();
+    assert_eq!(node_refs.as_array().map(Vec::len), Some(1), "{node_refs}");
+    assert_eq!(node_refs[0]["ref"], "refs/heads/draft");
+    assert_eq!(node_refs[0]["commit"], tip.as_str());
+    let said = node.cli(&["deleted"]);
+    for command in said.lines().last().expect("a command").split("&&") {
+        git::git(&other, &Vec::from_iter(command.split_whitespace().skip(1)));
+    }
+    let listed = git::git(&work, &["ls-remote", "origin", "draft"]);
+    assert!(listed.starts_with(&tip), "{listed}");
+    assert_eq!(json(&node, &["deleted"])["refs"], Value::Null);
+}

@@ -1,20 +1,20 @@
-//! The command `deleted`, which lists deleted files and ends with the command that restores.
+//! The command `deleted`, which lists deleted files, branches and tags, and ends with the command that restores.
 
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_control::failure::CommandResult;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::history::commands::DeletedFilesCommand;
-use cellfs_services::history::reports::{DeletedFiles, RestorableFile};
+use cellfs_services::history::reports::{DeletedFiles, DeletedRef, RestorableFile};
 use cellfs_services::volumes::reports::MountStatus;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{TextTable, format_time, or_text, print_json, print_line, print_note};
-use super::paths::quoted;
+use super::paths::{lexical, quoted};
 use super::volume_paths::{resolve_path, select_volume};
 
 #[derive(Debug, Args)]
@@ -61,11 +61,37 @@ pub(super) fn run(args: &DeletedArgs) -> CommandResult<()> {
         };
         let since = or_text(args.since.as_ref().map(|_| " in that period"), "");
         print_note(format!("No files were deleted from {place}{since}."));
-        return Ok(());
+    } else {
+        print_table(&deleted)?;
+        let mounts = client.call(&StatusCommand)?.mounts;
+        print_restore_commands(args, &deleted, &mounts)?;
     }
-    print_table(&deleted)?;
-    let mounts = client.call(&StatusCommand)?.mounts;
-    print_restore_commands(args, &deleted, &mounts)
+    let volume_dir = args.show.state.dir().join("volumes").join(&deleted.volume);
+    print_refs(&deleted.refs, &volume_dir.join("git"))
+}
+
+/// The command fetches from `repository`, because the gateway serves no commit that no ref reaches.
+fn print_refs(refs: &[DeletedRef], repository: &Path) -> CommandResult<()> {
+    let Some(first) = refs.first() else {
+        return Ok(());
+    };
+    TextTable::new(refs)
+        .column("DELETED", |row| format_time(row.time))
+        .column("BY", |row| &row.name)
+        .column("COMMIT", |row| &row.commit)
+        .column("BRANCH OR TAG", |row| &row.full_name)
+        .print_as_section()?;
+    print_line("")?;
+    print_line(format!(
+        "To bring back {}, run in a clone on this machine, as this user:",
+        first.full_name
+    ))?;
+    let commit = &first.commit;
+    let source = quoted(&lexical(repository));
+    let target = quoted(Path::new(&format!("{commit}:{}", first.full_name)));
+    print_line(format!(
+        "  git fetch {source} {commit} && git push origin {target}"
+    ))
 }
 
 fn print_table(deleted: &DeletedFiles) -> CommandResult<()> {

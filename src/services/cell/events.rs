@@ -15,6 +15,7 @@ pub mod reports;
 mod runs;
 mod segment;
 mod sightings;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod tracing_lines;

@@ -9,17 +9,19 @@ use std::time::Duration;
 use cellfs_base::id::Oid;
 use cellfs_base::{calendar, clock};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_model::history::deleted::{DeletionQuery, FileDeletion};
+use cellfs_model::history::deleted::{DeletionList, DeletionQuery, FileDeletion};
 use cellfs_model::record::model::FileKind;
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::{history_tip, is_transient_path};
+use cellfs_volume::removal::versions::RefDeletion;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::commands::{DeletedFilesCommand, RestoreCommand};
 use super::reports::{
-    ChangeReport, DeletedDirectory, DeletedFiles, RestorableFile, SkipReason, SkippedPath,
+    ChangeReport, DeletedDirectory, DeletedFiles, DeletedRef, RestorableFile, SkipReason,
+    SkippedPath,
 };
 use super::restore::shorten_to_fit;
 use super::{HistoryService, use_current_name};
@@ -33,6 +35,8 @@ use crate::volumes::commands::PathRequest;
 const REPORTED_BYTES_MAX: usize = 768 << 10;
 /// More files than this never fit a report.
 const FILES_MAX: u32 = 4096;
+/// So many refs fit a report beside the files.
+const REFS_MAX: usize = 200;
 
 /// How long the list waits for the members to say which content they have.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
@@ -56,9 +60,7 @@ impl HistoryService {
             limit: request.limit.min(FILES_MAX) as usize,
         };
         drop(volume.settled_view(&query.below));
-        let history = self.volumes.history(&volume);
-        let read = || history.deleted_files(&history_tip(&volume.view()), &query);
-        let list = volume.repo().read_across_prunes(read)?;
+        let list = self.list_with_temporary_last(&volume, &query)?;
         if list
             .files
             .iter()
@@ -107,7 +109,66 @@ impl HistoryService {
             directory: list
                 .directory
                 .map(|(path, revision)| DeletedDirectory { path, revision }),
+            refs: self.list_deleted_refs(&volume, &query)?,
         })
+    }
+
+    /// Lists the deleted files. Those that programs delete in their ordinary work get only the places that remain.
+    fn list_with_temporary_last(
+        &self,
+        volume: &Volume,
+        query: &DeletionQuery,
+    ) -> CommandResult<DeletionList> {
+        let history = self.volumes.history(volume);
+        let mut wider = query.clone();
+        let mut list = loop {
+            let read = || history.deleted_files(&history_tip(&volume.view()), &wider);
+            let list = volume.repo().read_across_prunes(read)?;
+            let missed = list
+                .files
+                .iter()
+                .filter(|file| !is_transient_path(&file.path));
+            if !list.has_more || missed.count() >= query.limit || wider.limit >= FILES_MAX as usize
+            {
+                break list;
+            }
+            wider.limit *= 4;
+        };
+
+        list.files
+            .sort_by_cached_key(|file| is_transient_path(&file.path));
+        list.has_more |= list.files.len() > query.limit;
+        list.files.truncate(query.limit);
+        let first = list.files.first();
+        list.directory
+            .take_if(|(dir, _)| first.is_none_or(|file| !file.path.starts_with(dir)));
+        Ok(list)
+    }
+
+    fn list_deleted_refs(
+        &self,
+        volume: &Volume,
+        query: &DeletionQuery,
+    ) -> CommandResult<Vec<DeletedRef>> {
+        // Until the recovery is stored, a volume has a view whose commits are not on the disk.
+        if !query.below.is_root() || volume.is_waiting_for_space() {
+            return Ok(Vec::new());
+        }
+        let deletions = self
+            .surveyor
+            .inventory
+            .with_version_index(volume, |index| {
+                index.update(volume, &volume.view())?;
+                index.list_deleted_refs(volume, query.since_ms, query.limit.min(REFS_MAX))
+            })?;
+        let describe = |deletion: RefDeletion| DeletedRef {
+            full_name: deletion.name,
+            commit: deletion.to.to_string(),
+            time: deletion.time,
+            node: deletion.node.to_string(),
+            name: self.members.name_of(deletion.node),
+        };
+        Ok(deletions.into_iter().map(describe).collect())
     }
 
     /// Returns the large files that neither this node nor a connected one has, whatever the policy says

@@ -44,13 +44,32 @@ pub struct LogEntry {
 pub struct DeletedFiles {
     /// The volume's name.
     pub volume: String,
-    /// The files, newest first.
+    /// The files, newest first. Temporary files come after all others.
     pub files: Vec<RestorableFile>,
     /// Whether there are further files, beyond the limit or the size of an answer.
     pub more: bool,
     /// The topmost deleted directory that held the first file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directory: Option<DeletedDirectory>,
+    /// The deleted branches and tags, newest first, if the list is for the whole volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refs: Vec<DeletedRef>,
+}
+
+/// A deleted branch or tag, as it was last.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedRef {
+    /// The full name.
+    #[serde(rename = "ref")]
+    pub full_name: String,
+    /// The id of the commit, or of an annotated tag.
+    pub commit: String,
+    /// The time of the deletion in Unix seconds.
+    pub time: i64,
+    /// The id of the node that took the deletion.
+    pub node: String,
+    /// The name of that node.
+    pub name: String,
 }
 
 /// A deleted file, as it was last.

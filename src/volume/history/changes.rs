@@ -49,6 +49,10 @@ pub struct PathDifference {
     pub kind: &'static str,
     /// The contested path, if the entry is a new conflict copy.
     pub copy_of: Option<VolumePath>,
+    /// The file that the path has afterwards, or had before its deletion.
+    pub file: FileId,
+    /// That file's blob.
+    pub blob: Oid,
 }
 
 /// The result of comparing two views.
@@ -320,7 +324,8 @@ fn describe_difference(
         }
         _ => None,
     };
-    let kind = match after.or(before)?.kind {
+    let entry = after.or(before)?;
+    let kind = match entry.kind {
         FileKind::Dir => "directory",
         FileKind::File | FileKind::Large | FileKind::Link(_) => "file",
         FileKind::Symlink => "link",
@@ -331,5 +336,7 @@ fn describe_difference(
         change,
         kind,
         copy_of,
+        file: entry.id(),
+        blob: entry.blob,
     })
 }

@@ -7,6 +7,7 @@
 //! Invariant: after an error the index is incomplete and must be discarded. Threads: any that may
 //! block.
 
+mod deleted_refs;
 mod saved;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -34,6 +35,7 @@ use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
+pub use self::deleted_refs::RefDeletion;
 use super::snapshot_contents::SnapshotContents;
 use crate::error::VolumeError;
 use crate::export::reachable::ReachableObjects;

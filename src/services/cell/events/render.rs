@@ -278,6 +278,7 @@ impl<'a> EventRenderer<'a> {
             path: difference.path,
             change: difference.change.to_owned(),
             kind: difference.kind.to_owned(),
+            entry: Some((difference.file, difference.blob)),
         });
         let mut room = LIST_BYTES_MAX;
         event.truncated = !is_complete;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::id::{FileId, Oid};
 use cellfs_base::path::VolumePath;
 use serde::{Deserialize, Serialize};
 
@@ -102,6 +103,9 @@ pub struct ChangedPath {
     pub change: String,
     /// `file`, `directory`, `link` or `special`.
     pub kind: String,
+    /// The file and its blob, by which `cellfs log` finds renames. Readers of events do not get them.
+    #[serde(skip)]
+    pub(super) entry: Option<(FileId, Oid)>,
 }
 
 /// New conflict copies.

@@ -15,6 +15,7 @@ use super::commands::EventQuery;
 use super::entry::{EventLogEntry, LoggedHeads, VolumeTransition};
 use super::render::render_entry;
 use super::reports::{ChangedPath, EventDetail};
+use super::summary::summarize;
 
 /// What one version has changed.
 #[derive(Debug)]
@@ -31,40 +32,6 @@ pub struct VersionChanges {
     pub is_truncated: bool,
 }
 
-/// The most paths that a summary names for each kind of change.
-const NAMED_PATHS_MAX: usize = 2;
-
-impl VersionChanges {
-    /// Describes the changes in one line, such as `created a, b and 3 more; deleted c`.
-    fn summarize(&self) -> String {
-        // The files of a new or deleted directory say more than the directory.
-        let has_files = self.paths.iter().any(|path| path.kind != "directory");
-        let verbs = [
-            ("created", "created"),
-            ("modified", "edited"),
-            ("deleted", "deleted"),
-            ("attributes", "changed the attributes of"),
-        ];
-        let mut parts = Vec::new();
-        for (change, verb) in verbs {
-            let paths = self.paths.iter().filter(|path| path.change == change);
-            let paths = Vec::from_iter(paths.filter(|path| !has_files || path.kind != "directory"));
-            let named = paths.iter().take(NAMED_PATHS_MAX).map(|changed| {
-                let slash = if changed.kind == "directory" { "/" } else { "" };
-                format!("{}{slash}", changed.path)
-            });
-            let named = Vec::from_iter(named).join(", ");
-            let bound = if self.is_truncated { "over " } else { "" };
-            match paths.len().saturating_sub(NAMED_PATHS_MAX) {
-                _ if paths.is_empty() => {}
-                0 => parts.push(format!("{verb} {named}")),
-                more => parts.push(format!("{verb} {named} and {bound}{more} more")),
-            }
-        }
-        parts.join("; ")
-    }
-}
-
 impl EventService {
     /// Describes in one line what a version has changed. A pushed commit keeps its subject.
     pub(super) fn summarize_version(
@@ -73,7 +40,8 @@ impl EventService {
         id: &str,
         below: &VolumePath,
     ) -> Option<String> {
-        let summary = self.describe_version(volume, id, below, None)?.summarize();
+        let changes = self.describe_version(volume, id, below, None)?;
+        let summary = summarize(&changes.paths, changes.is_truncated);
         let id = Oid::from_hex(id.as_bytes()).ok()?;
         if self
             .volumes
