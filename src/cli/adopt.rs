@@ -19,6 +19,7 @@ use std::sync::Mutex;
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::known_folders::KnownFolders;
+use cellfs_base::path::VolumePath;
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_base::sync::lock;
 use cellfs_control::client::ControlClient;
@@ -67,6 +68,15 @@ fn name_node(state: &Path) -> String {
     match LocalCell::with_state(state).filter(|cell| !cell.is_default()) {
         Some(cell) => format!(" --cell {}", cell.name),
         None => format!(" --state {}", quoted(state)),
+    }
+}
+
+/// Names an entry in a report. The path of the directory itself is empty.
+fn name_entry(path: &VolumePath) -> String {
+    if path.is_root() {
+        "the top directory".to_owned()
+    } else {
+        path.to_string()
     }
 }
 
@@ -317,8 +327,9 @@ impl AdoptingFolder {
 
         let run = AdoptionRun::new(self, &report, ledger, folder)?;
         let tally = run.execute(covered, plan).map_err(|failure| {
+            let remedy = failure.hint.map(|hint| hint + "; ").unwrap_or_default();
             CommandError::failed(format!("the adoption has stopped: {}", failure.what))
-                .hint(format!("the originals are untouched; {repeat}"))
+                .hint(format!("{remedy}the originals are untouched; {repeat}"))
         })?;
         self.report(&tally)
     }

@@ -28,7 +28,6 @@ use cellfs_services::adoption::originals::{
 use rustix::fs::{self, AtFlags, FileType, Mode, RenameFlags};
 use rustix::io::Errno;
 
-use super::AdoptingFolder;
 use super::copy::{
     EntryAt, UNFINISHED_MODE, copy_attributes, copy_content, is_database, stored_bytes,
 };
@@ -38,6 +37,7 @@ use super::progress::{AdoptionProgress, AdoptionProgressDisplay};
 use super::repository::{
     AdoptedWorkingTree, GIT_DIRECTORY, describe_missing_objects, is_git_directory,
 };
+use super::{AdoptingFolder, name_entry};
 
 /// These decide how their neighbours are stored, so they come first.
 const RULE_FILES: [&[u8]; 3] = [b".cellfsignore", b".gitignore", b".gitattributes"];
@@ -197,7 +197,10 @@ impl<'a> AdoptionRun<'a> {
     fn settle(&mut self, path: &VolumePath, outcome: EntryResult<()>) -> CommandResult<()> {
         match outcome {
             Ok(()) => {}
-            Err(EntryFailure::LeftOut(why)) => self.tally.left_out.push(format!("{path}: {why}")),
+            Err(EntryFailure::LeftOut(why)) => self
+                .tally
+                .left_out
+                .push(format!("{}: {why}", name_entry(path))),
             Err(EntryFailure::Fatal(failure)) => return Err(failure),
         }
         if self.saved_at.elapsed() > SAVE_INTERVAL {
@@ -208,7 +211,7 @@ impl<'a> AdoptionRun<'a> {
 
     fn note_refused(&mut self, path: &VolumePath, refused: &[String]) {
         if !refused.is_empty() {
-            let line = format!("{path}: {}", refused.join(", "));
+            let line = format!("{}: {}", name_entry(path), refused.join(", "));
             self.tally.lost_attributes.push(line);
         }
     }
@@ -347,7 +350,7 @@ impl<'a> AdoptionRun<'a> {
                 let noun = store.format.noun;
                 self.tally.left_out.push(format!(
                     "{}: the folder has another state of this {noun}, and the two must not be mixed; rename one of them, and adopt again",
-                    store.path
+                    name_entry(&store.path)
                 ));
             }
         }
