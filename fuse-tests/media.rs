@@ -438,3 +438,24 @@ fn a_node_with_pins_is_told_to_convert_and_can_then_change_photos_offline() {
     assert!(fs::read(server.at("0.jpg")).unwrap().ends_with(b"rated\n"));
     assert!(!server.at("1.jpg").exists());
 }
+
+#[needs::fuse]
+#[test]
+fn a_drop_names_the_history_that_keeps_converted_files() {
+    let lab = TestCluster::new();
+    let server = lab.first("server");
+    let laptop = lab.node("laptop").join(&server.invite(1)).start();
+    let drop_file = |name: &str| {
+        server.cli(&["sync", "--level", "all"]);
+        wait_converged(&[&server, &laptop], "cell", SOON);
+        laptop.cli(&["copies", "drop", &laptop.at(name).display().to_string()])
+    };
+    server.write("old.jpg", noise(1, PHOTO_BYTES));
+    server.write("film", noise(2, 5 << 20));
+    let said = drop_file("film");
+    assert!(!said.contains("history"), "{said}");
+
+    convert(&server, &["--media"]);
+    let said = drop_file("old.jpg");
+    assert!(said.contains("history still takes 2."), "{said}");
+}

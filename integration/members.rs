@@ -211,3 +211,58 @@ fn mistakes_in_gitattributes_are_reported_until_they_are_fixed() {
         || a.cli(&["status"]),
     );
 }
+
+#[needs::fuse]
+#[test]
+fn a_new_identity_that_cannot_succeed_leaves_the_node_running() {
+    let lab = TestCluster::new();
+    let (a, b) = pair(&lab);
+    let stranger = lab.node("stranger").serve().start();
+    let lone = lab.node("lone").serve().start();
+    let foreign = stranger.invite(1);
+    let own = a.invite(1);
+    let damaged = &own[..own.len() - 20];
+    for node in [&b, &lone] {
+        let pid = node.status().pid;
+        for ticket in [foreign.as_str(), damaged] {
+            let output = node.try_cli(&["serve", "--new-identity", "--join", ticket]);
+            assert!(!output.status.success(), "{output:?}");
+            assert_eq!(node.status().pid, pid);
+        }
+    }
+}
+
+#[test]
+fn a_cell_of_writers_is_told_of_its_only_administrator() {
+    let lab = TestCluster::new();
+    let owner = lab.node("owner").serve().start();
+    let is_told = || owner.cli(&["status"]).contains("only administrator");
+    assert!(!is_told());
+    let ticket = owner.cli(&["invite", "--role", "writer"]);
+    let writer = lab.node("writer").serve().join(&ticket).start();
+    assert!(is_told());
+    assert_fails(
+        &writer.try_cli(&["invite"]),
+        5,
+        "if every administrator is lost",
+    );
+
+    let _second = lab.node("second").serve().join(&owner.invite(1)).start();
+    assert!(!is_told());
+}
+
+#[needs::fuse]
+#[test]
+fn the_status_says_why_a_copy_on_a_reader_does_not_count() {
+    let lab = TestCluster::new();
+    let owner = lab.first("owner");
+    owner.write("file", "text");
+    let ticket = owner.cli(&["invite", "--role", "reader"]);
+    let reader = lab.node("reader").join(&ticket).start();
+    reader.wait_for("file", "text");
+    wait_for_output(
+        &owner,
+        "status",
+        "a copy on a read-only member does not count",
+    );
+}

@@ -173,6 +173,11 @@ soon(lambda: read_mark() != before)
     second.cli(&["sync", "--level", "all"]);
     let script = r#"assert one.size("/cell/file") == 3 and one.open("/cell/file", WRITE | APPEND) == FAILURE"#;
     run_python(&client, &first, script);
+    let status = first.cli(&["status"]);
+    assert!(
+        status.contains("unfinished SFTP upload of file"),
+        "{status}"
+    );
     let script = r#"
 handle = one.open("/cell/file", WRITE | APPEND)
 assert one.write(handle, 0, b" no more") == OK and one.close(handle) == OK"#;

@@ -145,6 +145,21 @@ fn a_purge_frees_photos_whose_pack_of_chunks_does_not_fit_twice() {
     assert_contents(&a, &kept, "after the compaction");
 }
 
+/// Asserts that `status` and `sync` name the full disk of the node `b`.
+fn assert_told_of_full_peer(node: &RunningNode) {
+    let status = || node.cli(&["status"]);
+    wait_until(
+        SOON,
+        || status().starts_with("Waiting for room on b"),
+        status,
+    );
+    let sync = || {
+        let output = node.try_cli(&["sync", "--level", "all", "--timeout", "3s"]);
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    wait_until(SOON, || sync().contains("its disk is full"), sync);
+}
+
 #[needs::fuse]
 #[test]
 fn downloads_leave_the_reserve_to_readers_and_small_commits() {
@@ -158,6 +173,7 @@ fn downloads_leave_the_reserve_to_readers_and_small_commits() {
     let is_stalled = || b.cli(&["status"]).contains("--disk-reserve");
     wait_until(SOON, is_stalled, || b.cli(&["status"]));
     assert!(free_bytes(&disk) > 22 * MIB, "{}", free_bytes(&disk));
+    assert_told_of_full_peer(&a);
 
     a.write("note", "later");
     b.wait_for("note", "later");
@@ -179,6 +195,7 @@ fn commits_leave_the_reserve_unless_they_bring_a_purge() {
     let is_refused = || b.cli(&["status"]).contains("beyond its reserve");
     wait_until(SOON, is_refused, || b.cli(&["status"]));
     assert!(free_bytes(&disk) > 20 * MIB, "{}", free_bytes(&disk));
+    assert_told_of_full_peer(&a);
 
     let _the_other_node_may_be_late = try_purge(&a, "key");
     b.wait_gone("key");

@@ -370,6 +370,7 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
             bytes_here: 5_000_000,
             stays,
             stays_more: 0,
+            history_bytes: None,
         })
     });
     table.add_blocking(node, |_, what: TagsCommand| {

@@ -113,7 +113,14 @@ fn set_rule(args: &PathArgs, kept: Option<bool>) -> CommandResult<PinReport> {
         let files = format_count(report.files, "large file", "large files");
         let here = format_bytes(report.bytes_here);
         let all = format_bytes(report.bytes);
-        print_line(format!("{files}, {here} of {all} here"))
+        print_line(format!("{files}, {here} of {all} here"))?;
+        let Some(history) = report.history_bytes.map(format_bytes) else {
+            return Ok(());
+        };
+        print_line(format!(
+            "The volume's history still takes {history} here. It keeps the earlier copy of each converted file, until \
+             `cellfs volume retention --history` cuts that off."
+        ))
     })?;
     Ok(report)
 }

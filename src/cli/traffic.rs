@@ -96,6 +96,9 @@ fn describe_backlog(backlog: &Backlog) -> String {
         let rate = format_bytes(backlog.rate);
         text += &format!(", {rate}/s, {bound}{time} left");
     }
+    if backlog.lacks_room {
+        text += "; its disk is full up to its --disk-reserve, so free some space there";
+    }
     text.extend(backlog.stall.as_ref().map(|why| format!("; {why}")));
     text
 }

@@ -13,6 +13,7 @@
 
 mod base;
 mod directories;
+mod discarded;
 mod draft;
 mod error;
 mod growth;
@@ -38,6 +39,7 @@ use cellfs_volume::rules::limits::QuotaRoom;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use self::discarded::DiscardedUploads;
 pub use self::error::{UploadError, UploadResult};
 pub use self::handle::{OpenFileHandle, OpenFileRequest};
 use self::marks::OwedUploadMark;
@@ -106,6 +108,7 @@ pub(crate) struct UploadState {
     /// The last state of a volume in which all drafts were found in their directories.
     followed: Mutex<Option<(VolumeName, RecordState)>>,
     owed_marks: Mutex<Vec<Arc<OwedUploadMark>>>,
+    discarded: DiscardedUploads,
     /// Wakes the job.
     has_work: Notify,
 }

@@ -252,9 +252,12 @@ impl From<PeersError> for CommandError {
             PeersError::Refused(r) => Self::refused(r),
             PeersError::CellEnded(_)
             | PeersError::ReadOnlyMember
-            | PeersError::NotAdministrator
             | PeersError::TooOldForWriters
             | PeersError::WrongSecret => Self::refused(e),
+            PeersError::NotAdministrator => Self::refused(e).hint(
+                "if every administrator is lost for good, move the writers into a new cell, which keeps the files and their \
+                 history: run `cellfs node leave` on each, on the last one with --force, and let them join that cell",
+            ),
             e => Self::failed(e),
         }
     }

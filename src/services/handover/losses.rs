@@ -268,7 +268,13 @@ impl LossFinder {
                 Vec::new()
             });
             if is_own && !self.are_commits_safe(&volume, &others).await {
-                report.add(|| format!("volume {}: commits and small files", volume.name()));
+                let has_reader = others.iter().any(|other| !self.members.may_write(*other));
+                let reason = if has_reader {
+                    " (a copy on a read-only member does not count)"
+                } else {
+                    ""
+                };
+                report.add(|| format!("volume {}: commits and small files{reason}", volume.name()));
             }
             let names: Vec<_> = items.iter().map(ContentName::of).collect();
             let answers = self

@@ -125,6 +125,26 @@ fn describe_applicants(members: &[peers::MemberInfo]) -> Vec<String> {
         .collect()
 }
 
+/// Tells the only administrator of a cell with writers what its loss would mean.
+fn describe_only_administrator(members: &[peers::MemberInfo], me: NodeId) -> Option<String> {
+    let has_role = |member: &&peers::MemberInfo, role| {
+        member.role == Some(role)
+            && !matches!(member.state, MemberState::Left | MemberState::Forgotten)
+    };
+    let administrators = members
+        .iter()
+        .filter(|member| has_role(member, peers::MemberRole::Admin));
+    let is_only = administrators.map(|member| member.node).eq([me]);
+    let has_writers = members
+        .iter()
+        .any(|member| has_role(&member, peers::MemberRole::Writer));
+    (is_only && has_writers).then(|| {
+        "this node is the cell's only administrator. If it is lost, the writers keep the files, but cannot invite or \
+         forget a machine. To add an administrator: cellfs invite --role admin"
+            .to_owned()
+    })
+}
+
 /// Describes a peer. Returns `None` for this node, and for a node that waits to be admitted.
 pub(crate) fn peer_status(
     state: Option<&BTreeMap<String, String>>,
@@ -213,6 +233,7 @@ impl HealthService {
                 .and_then(|disk| disk.describe_absence()),
         );
         warnings.extend(self.checkout.list_failures());
+        warnings.extend(self.uploads.describe_discarded());
         warnings.extend(self.folders.describe_hidden_files());
         warnings.extend(self.folders.describe_dead_mounts());
         warnings.extend(self.folders.describe_unseen_programs());
@@ -237,6 +258,7 @@ impl HealthService {
                 &mounts,
             ));
         }
+        hints.extend(describe_only_administrator(&all, self.members.id()));
         for volume in self.volumes.all() {
             if self.roles.shown_keep_policy() != KeepPolicy::All {
                 hints.extend(self.volumes.suggest_media_rule(&volume));

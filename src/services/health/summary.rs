@@ -84,6 +84,13 @@ fn describe_work(status: &NodeStatus, traffic: &TrafficReport) -> Option<String>
     }
 
     let lacking = || traffic.sending.iter().filter(|member| !member.silent);
+    let full = lacking().filter(|member| member.backlog.lacks_room);
+    let full = format_names(full.map(|member| &member.name));
+    if !full.is_empty() {
+        return Some(format!(
+            "Waiting for room on {full}: the disk there is full"
+        ));
+    }
     if lacking().next().is_some() {
         let names = format_names(lacking().map(|member| &member.name));
         let BacklogWording { amount, end } =
@@ -91,6 +98,9 @@ fn describe_work(status: &NodeStatus, traffic: &TrafficReport) -> Option<String>
         return Some(format!("Sending {amount} to {names}{end}"));
     }
     if let Some(backlog) = &traffic.receiving {
+        if backlog.lacks_room {
+            return Some("Waiting for room on this node: its disk is full".to_owned());
+        }
         let BacklogWording { amount, end } = describe_backlogs(&[backlog]);
         let stuck = status
             .transfer
@@ -350,6 +360,9 @@ mod tests {
             },
         });
         let expected = "Sending 400.0 MiB to laptop, about 2 min left";
+        assert_eq!(judge(&peers, &traffic), (expected.to_owned(), false));
+        traffic.sending[0].backlog.lacks_room = true;
+        let expected = "Waiting for room on laptop: the disk there is full";
         assert_eq!(judge(&peers, &traffic), (expected.to_owned(), false));
         traffic.sending[0].silent = true;
         assert!(!judge(&peers, &traffic).1);

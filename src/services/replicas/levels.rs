@@ -48,6 +48,7 @@ const NAMED_MAX: usize = 32;
 
 const REASON_SILENT: &str = "no answer yet";
 const REASON_BEHIND: &str = "still receiving";
+const REASON_FULL: &str = "its disk is full";
 
 /// Waits until writes have reached their level, and answers the members that wait.
 pub struct LevelService {

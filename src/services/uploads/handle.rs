@@ -132,6 +132,7 @@ impl SharedFileTurn<'_> {
             return;
         };
         if draft.record.base.tag.as_ref() != tag_of(status) || self.has_lost_mark(status) {
+            self.note_discarded("the file was written, deleted or uploaded again since");
             // Readers keep the bytes that they have opened.
             let has_readers = self.file.summary().handles > 1;
             if has_readers {

@@ -206,6 +206,7 @@ impl UploadService {
         let is_abandoned = draft.record.kind == DraftKind::Edit && file.summary().writers == 0;
         let has_expired = clock::now_ms().saturating_sub(draft.changed_ms) >= DRAFT_LIFETIME_MS;
         if is_abandoned && (failure.is_final() || has_expired) {
+            turn.note_discarded(&format!("it cannot be stored: {failure}"));
             turn.fail(failure).await;
         } else if failure.is_final() {
             // The client may yet write the rest, and learns of a refusal at its close.
@@ -267,7 +268,7 @@ impl UploadService {
             let marked = turn.mark_replaced_version().await;
             if file.summary().handles == 0 && marked.err().is_none_or(|failure| failure.is_final())
             {
-                tracing::info!(place = ?turn.place(), "an unfinished upload has expired");
+                turn.note_discarded("it was too old, or later uploads needed its room");
                 turn.drop_draft().await;
             }
         }
@@ -355,6 +356,11 @@ impl UploadService {
         files.filter_map(describe).take(LISTED_MAX).collect()
     }
 
+    /// Names the unfinished uploads that were discarded lately, for `cellfs status`.
+    pub(crate) fn describe_discarded(&self) -> Vec<String> {
+        self.state.discarded.list()
+    }
+
     /// Returns the token of an upload at or below a place.
     pub(crate) fn find_uploader(&self, top: &UploadPlace) -> Option<String> {
         self.list_files().iter().find_map(|file| {
@@ -366,6 +372,17 @@ impl UploadService {
 }
 
 impl SharedFileTurn<'_> {
+    /// Lets `cellfs status` say that the draft is being discarded, and why.
+    pub(super) fn note_discarded(&self, cause: &str) {
+        let UploadPlace { volume, path } = self.place();
+        let volume = self.service.volumes.name_of(&volume);
+        let token = self.file.summary().token.clone();
+        self.service.state.discarded.note(format!(
+            "volume {volume}: the unfinished SFTP upload of {path} by {token} was discarded, because {cause}; \
+             if the file lacks that content, upload it again from its start"
+        ));
+    }
+
     /// Publishes an edit that no client has closed.
     async fn publish_edit(&self) -> UploadResult<()> {
         // A crash can come between the commit of a draft and the deletion of its files.

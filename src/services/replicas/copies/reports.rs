@@ -18,6 +18,9 @@ pub struct PinReport {
     pub stays: Vec<DeferredDrop>,
     /// Number of further such files.
     pub stays_more: u64,
+    /// After a drop, the bytes of the volume's history on the node, if converted files may take much of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_bytes: Option<u64>,
 }
 
 /// A file that could not be dropped yet.

@@ -31,10 +31,12 @@ use super::counting::{ExpectedKeepers, ReplicaState, ReplicaTally};
 use super::reports::ReplicaReport;
 use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem};
 use super::{
-    LevelService, REASON_BEHIND, REASON_SILENT, RETRY_DELAY, describe_failure, name_lacking,
+    LevelService, REASON_BEHIND, REASON_FULL, REASON_SILENT, RETRY_DELAY, describe_failure,
+    name_lacking,
 };
 use crate::blocking::Blocking;
 use crate::objects::catalog::ObjectFate;
+use crate::replication::wire::BacklogRequest;
 use crate::roles::tags;
 
 /// Pause before a member is asked again whether it has become an owner.
@@ -156,6 +158,15 @@ impl LevelService {
         worst.unwrap_or_default()
     }
 
+    /// Returns why a member that answers still lacks something.
+    async fn ask_why_behind(&self, node: NodeId) -> &'static str {
+        let answer = self.members.call(node, &BacklogRequest).await;
+        match answer.ok().and_then(|answer| answer.0) {
+            Some(backlog) if backlog.lacks_room => REASON_FULL,
+            _ => REASON_BEHIND,
+        }
+    }
+
     async fn confirm_part(
         self: &Arc<Self>,
         claim: Arc<ReplicaClaim>,
@@ -212,6 +223,7 @@ impl LevelService {
             (tally.is_lacking(node) || may_own) && !progress.is_over()
         };
         let is_denying = || lock(progress).tally.is_denying(node);
+        let mut behind = REASON_BEHIND;
         while is_open() {
             let answer = if node == self.members.id() {
                 Ok(self.replica_states(claim).await)
@@ -233,9 +245,12 @@ impl LevelService {
                     Err(RequestError::Unreachable | RequestError::Silent) => false,
                 };
                 let reason = answer.as_ref().err().copied().map(describe_failure);
-                progress
-                    .reasons
-                    .insert(node, reason.unwrap_or(REASON_BEHIND));
+                progress.reasons.insert(node, reason.unwrap_or(behind));
+            }
+            // The answer took a long poll, so one more question costs little.
+            if answer.is_ok() && is_lacking() && !is_denying() && node != self.members.id() {
+                behind = self.ask_why_behind(node).await;
+                lock(progress).reasons.insert(node, behind);
             }
             if is_open() && is_denying() {
                 // The member may have declined the item, which its claims then say.

@@ -87,4 +87,7 @@ pub struct Backlog {
     pub more_may_follow: bool,
     /// Why commits or large files have not arrived for minutes.
     pub stall: Option<String>,
+    /// Whether something waits because the disk is full up to its reserve.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_room: bool,
 }

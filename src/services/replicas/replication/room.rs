@@ -36,6 +36,10 @@ impl FetchesWithoutRoom {
         }
     }
 
+    pub(super) fn has(&self, volume: &VolumeName) -> bool {
+        lock(&self.volumes).contains_key(volume)
+    }
+
     pub(super) fn brings_purge(&self, volume: &VolumeName) -> bool {
         lock(&self.volumes).get(volume) == Some(&true)
     }

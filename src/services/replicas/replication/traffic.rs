@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::durable;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::sync::lock;
@@ -19,6 +20,8 @@ use super::reports::{Backlog, PeerStatus};
 const PAUSED_FILE: &str = "paused";
 /// Fetches and downloads that bring nothing for this long turn the health yellow.
 const STALL_TIME: Duration = Duration::from_secs(300);
+/// With less room, a download stops at its next chunks.
+const DOWNLOAD_ROOM_MIN: u64 = 1 << 20;
 
 /// The status warning and the health reason of a paused node.
 pub const PAUSE_WARNING: &str =
@@ -79,8 +82,17 @@ pub fn own_backlog(service: &ReplicationService) -> Option<Backlog> {
         files_waiting: downloads.waiting,
         more_may_follow: false,
         stall: None,
+        lacks_room: false,
     };
     let behind = service.list_behind();
+    let without_room = &service.state.without_room;
+    let has_downloads = downloads.bytes_left > 0 || downloads.waiting > 0;
+    backlog.lacks_room = behind.iter().any(|volume| without_room.has(volume))
+        || has_downloads
+            && !service
+                .volumes
+                .reserve
+                .claim(RoomUse::Download, DOWNLOAD_ROOM_MIN);
     let fetches = service.fetches().clone();
     let connected = service.members.connected();
     for fetch in fetches.values() {

@@ -48,6 +48,8 @@ pub(crate) const LISTED_MAX: usize = 200;
 pub(crate) const NAMED_MAX: usize = 2000;
 /// How long the command waits for the connected members, and a starting node for its own prune.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
+/// A start that waits longer for a purge says so.
+const SILENT_WAIT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Tells how far this node and the other members are with each purge.
@@ -517,6 +519,7 @@ impl PurgeTracker {
         let answers = self.ask_for_purges().await.into_iter();
         let mut wanted: PurgeList = answers.filter_map(|(_, list)| list).flatten().collect();
         wanted.retain(|purge| self.volumes.get(&purge.volume).is_some());
+        let mut announce_at = Some(Instant::now() + SILENT_WAIT);
         loop {
             // A purge that waits for a user's decision must not hold up the start.
             let own = self.blocking(|this| this.progress_on_all_disks());
@@ -538,6 +541,12 @@ impl PurgeTracker {
             {
                 return readiness.note(format!(
                     "volume {name} has yet to remove purged content: cellfs volume purge --volume {name}"
+                ));
+            }
+            if announce_at.take_if(|at| *at <= Instant::now()).is_some() {
+                readiness.note(format!(
+                    "waiting up to {} s for volume {name} to remove purged content; a full disk or a backup can hold that up",
+                    COMPLETION_TIMEOUT.as_secs()
                 ));
             }
             sleep(POLL).await;

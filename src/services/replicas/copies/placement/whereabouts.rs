@@ -8,8 +8,10 @@ use std::sync::Arc;
 
 use cellfs_base::cid::Cid;
 use cellfs_base::config::KeepPolicy;
+use cellfs_base::disk_space;
 use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::limit::LARGE_FILE_THRESHOLD;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::sync::lock;
@@ -226,13 +228,27 @@ impl PlacementService {
         if kept == Some(false) {
             self.drop_all(&v, &files, &mut out).await?;
         }
+        // Only a file that is not large by its size alone can have been converted.
+        let mut convertible_bytes = 0;
         for p in &files {
             let file = (v.name().clone(), p.head);
             let status = self.blocking(move |this| Ok(this.promises.local_copy_status(&file)));
             if let Some(status) = status.await? {
                 out.bytes += status.len;
                 out.bytes_here += status.stored;
+                if status.len <= LARGE_FILE_THRESHOLD {
+                    convertible_bytes += status.len;
+                }
             }
+        }
+        if kept == Some(false) && convertible_bytes > 0 {
+            let measure = |_: &Arc<Self>, volume: &Arc<Volume>| {
+                Ok(disk_space::measure_tree(
+                    &volume.repo().path().join("objects"),
+                ))
+            };
+            let bytes = self.blocking_with(&v, measure).await?;
+            out.history_bytes = (bytes >= convertible_bytes / 4).then_some(bytes);
         }
         Ok(out)
     }
