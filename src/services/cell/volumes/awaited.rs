@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cellfs_base::id::VolumeName;
@@ -17,7 +17,8 @@ use cellfs_base::io_error::if_present;
 use cellfs_base::known_folders::KnownFolders;
 use cellfs_base::sync::lock;
 use cellfs_base::{config, durable, local_wait};
-use cellfs_control::failure::CommandError;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_volume::Volume;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -237,6 +238,15 @@ impl VolumeService {
             return Err(NotReceived(self.name_of(id)));
         }
         Ok(())
+    }
+
+    /// Like [`Self::require`], for a command that would take a volume that has not arrived for an empty one.
+    pub fn require_received(&self, name: Option<VolumeName>) -> CommandResult<Arc<Volume>> {
+        let id = name.unwrap_or_else(|| self.default_id());
+        if self.is_awaited(&id) {
+            return Err(NotReceived(self.name_of(&id)).into());
+        }
+        self.require(Some(id))
     }
 
     /// Waits briefly until this node knows which volumes the cell has.

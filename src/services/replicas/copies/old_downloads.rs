@@ -187,11 +187,16 @@ impl OldVersionFetcher {
         // The rules or the policy may have changed, even if the views have not.
         lock(&self.state.lists).clear();
         let mut volumes = self.volumes.all();
-        volumes.retain(|_| !members.is_empty());
+        // A node that is cut off keeps its downloads. The last member of a cell has nobody to wait for.
+        let is_last_member = self.members.others().is_empty();
+        volumes.retain(|_| !members.is_empty() || is_last_member);
         for volume in &volumes {
             let failure = format!("volume {}: cannot cancel downloads", volume.name());
             let review = self.cancel_lost_downloads(volume, &members);
             is_complete &= jobs::try_round(&failure, review).await == Some(true);
+            if members.is_empty() {
+                continue;
+            }
 
             let began = Instant::now();
             let list = self.blocking_with(volume, |this, volume| Ok(this.list_missing(volume)?));

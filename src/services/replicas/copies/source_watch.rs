@@ -43,6 +43,9 @@ impl SourceWatch {
             self.request_review();
             self.old_versions_due.notify_one();
         }
+        if matches!(event, PeerEvent::MembershipChanged) {
+            self.old_versions_due.notify_one();
+        }
         if matches!(event, PeerEvent::State { key, .. } if key == UPLOAD_KEY) {
             self.has_new_uploads.store(true, Ordering::SeqCst);
             self.old_versions_due.notify_one();
