@@ -82,7 +82,10 @@ fn the_own_trash_follows_its_user_and_no_other_does() {
     let log = laptop.user.cellfs(&["log", item.to_str().unwrap()]);
     assert!(log.contains("server"), "{log}");
 
-    assert_eq!(laptop.sh("echo 0 | trash-restore $PWD/b >/dev/null; cat b"), "b");
+    assert_eq!(
+        laptop.sh("echo 0 | trash-restore $PWD/b >/dev/null; cat b"),
+        "b"
+    );
     server.wait_for("b", "b\n");
     assert_eq!(server.at("b").metadata().unwrap().uid(), 0);
 

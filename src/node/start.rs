@@ -103,7 +103,13 @@ fn run_inner(
         .thread_name(thread_panics::RUNTIME_THREAD)
         .build()
         .map_err(CommandError::bug)?;
-    let done = runtime.block_on(serve(options.clone(), inherited, readiness, &lock, on_start));
+    let done = runtime.block_on(serve(
+        options.clone(),
+        inherited,
+        readiness,
+        &lock,
+        on_start,
+    ));
     runtime.shutdown_timeout(Duration::from_secs(2));
     let former_copies = done?;
     if former_copies.is_empty() {
@@ -115,8 +121,10 @@ fn run_inner(
     state_check::record_stop(&state);
     // Only a new program releases the sockets. It inherits the line to the command that waits for the start.
     let error = crate::cli::repeat_start(&std::env::current_exe()?, &options).exec();
-    Err(CommandError::failed(format!("the node has joined, and cannot start again: {error}"))
-        .hint("repeat the command"))
+    Err(CommandError::failed(format!(
+        "the node has joined, and cannot start again: {error}"
+    ))
+    .hint("repeat the command"))
 }
 
 /// Runs the node until it stops. A node that has just joined a rescued cell stops at once if it has volumes that would
@@ -436,7 +444,8 @@ async fn start_services(
             node.retention.tracker.catch_up_on_purges(readiness).await;
         }
         // After it has set a volume aside, a node repeats its join as a member.
-        let repeats_join = was_off && !node.cell.options.join.is_empty() && node.cell.volumes.is_awaited(&volume);
+        let repeats_join =
+            was_off && !node.cell.options.join.is_empty() && node.cell.volumes.is_awaited(&volume);
         if (origin == MembershipOrigin::SelfAdmitted || repeats_join)
             && dir.is_some()
             && node.cell.members.has_connected_peers()

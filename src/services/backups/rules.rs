@@ -152,8 +152,16 @@ fn duration_argument(seconds: u64) -> String {
 
 /// Formats bytes as an exact value of a flag.
 fn size_argument(bytes: u64) -> String {
-    let units = [(1 << 40, "T"), (1 << 30, "G"), (1 << 20, "M"), (1 << 10, "K")];
-    match units.into_iter().find(|(size, _)| bytes.is_multiple_of(*size)) {
+    let units = [
+        (1 << 40, "T"),
+        (1 << 30, "G"),
+        (1 << 20, "M"),
+        (1 << 10, "K"),
+    ];
+    match units
+        .into_iter()
+        .find(|(size, _)| bytes.is_multiple_of(*size))
+    {
         Some((size, unit)) => format!("{}{unit}", bytes / size),
         None => format!("{bytes}B"),
     }
@@ -166,7 +174,11 @@ fn describe_token(token: &TokenSummary) -> CellRule {
     let mut words = Vec::new();
     if terms.link {
         words.push(format!("cellfs share {path} --name {}", quote(name)));
-        words.extend(terms.upload_bytes.map(|bytes| format!("--upload {}", size_argument(bytes))));
+        words.extend(
+            terms
+                .upload_bytes
+                .map(|bytes| format!("--upload {}", size_argument(bytes))),
+        );
         words.extend(terms.upload_only.then(|| "--upload-only".to_owned()));
         words.extend(terms.has_password.then(|| "--password".to_owned()));
     } else {
@@ -243,7 +255,10 @@ impl RuleFinder {
             if let Some(bytes) = limits.quota {
                 rules.push(CellRule::new(
                     format!("the quota of volume {name}"),
-                    format!("cellfs volume quota {} --volume {name}", size_argument(bytes)),
+                    format!(
+                        "cellfs volume quota {} --volume {name}",
+                        size_argument(bytes)
+                    ),
                 ));
             }
             if let Some(setting) = self.inventory.stored_policy(id) {

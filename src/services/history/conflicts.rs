@@ -81,7 +81,7 @@ fn refuse_database_with_journal(
 
 impl HistoryService {
     pub(crate) fn conflicts(&self, what: &ConflictsCommand) -> CommandResult<ConflictPage> {
-        let v = self.volumes.require(what.volume.clone())?;
+        let v = self.volumes.require_received(what.volume.clone())?;
         let history = self.volumes.history(&v);
         let now = history_tip(&v.settled_view(&what.below));
         let all = history.conflicts(&now)?;

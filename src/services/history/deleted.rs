@@ -53,7 +53,7 @@ fn parse_since(text: &str) -> CommandResult<u64> {
 
 impl HistoryService {
     pub(super) fn list_deleted(&self, request: DeletedFilesCommand) -> CommandResult<DeletedFiles> {
-        let volume = self.volumes.require(request.volume)?;
+        let volume = self.volumes.require_received(request.volume)?;
         let query = DeletionQuery {
             since_ms: request.since.as_deref().map_or(Ok(0), parse_since)?,
             below: request.below,
@@ -208,7 +208,7 @@ impl HistoryService {
     }
 
     pub(super) fn restore_deleted(&self, of: PathRequest) -> CommandResult<ChangeReport> {
-        let volume = self.volumes.require(of.volume.clone())?;
+        let volume = self.volumes.require_received(of.volume.clone())?;
         volume.flush_for_command(&of.path)?;
         let history = self.volumes.history(&volume);
         let find =

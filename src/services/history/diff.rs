@@ -97,7 +97,7 @@ fn write_entry(to: &Path, past: &VolumeSnapshot, e: &SnapshotEntry) -> CommandRe
 
 impl HistoryService {
     pub(crate) fn diff(&self, what: &DiffCommand) -> CommandResult<DiffCheckout> {
-        let v = self.volumes.require(what.of.volume.clone())?;
+        let v = self.volumes.require_received(what.of.volume.clone())?;
         let history = self.volumes.history(&v);
         let now = history_tip(&v.settled_view(&what.of.path));
         let a = history.snapshot_at(&now, &what.a)?;

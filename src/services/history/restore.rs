@@ -332,7 +332,7 @@ fn list_removed(
 impl HistoryService {
     /// Finds the requested state, and commits the pending writes at the path.
     fn prepare_restore(&self, request: &RestoreCommand) -> CommandResult<RestorableContent> {
-        let volume = self.volumes.require(request.of.volume.clone())?;
+        let volume = self.volumes.require_received(request.of.volume.clone())?;
         let history = self.volumes.history(&volume);
         let path = request.of.path.clone();
         let spec = request.at.clone();
@@ -378,7 +378,7 @@ impl HistoryService {
         &self,
         request: &RestoreCommand,
     ) -> CommandResult<RestorePreview> {
-        let volume = self.volumes.require(request.of.volume.clone())?;
+        let volume = self.volumes.require_received(request.of.volume.clone())?;
         let history = self.volumes.history(&volume);
         let at = history.fix_relative_time(&request.at)?;
         let plan = self.prepare_restore(request)?.plan_trial(self, request)?;

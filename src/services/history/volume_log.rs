@@ -174,7 +174,7 @@ impl HistoryService {
         self: &Arc<Self>,
         what: LogCommand,
     ) -> CommandResult<Vec<LogEntry>> {
-        let v = self.volumes.require(what.volume.clone())?;
+        let v = self.volumes.require_received(what.volume.clone())?;
         let of = what.clone();
         match self.blocking(move |this| this.file_log(&of)).await? {
             Some(entries) => Ok(entries),
@@ -195,7 +195,7 @@ impl HistoryService {
 
     /// Returns the history of a file, or `None` if the path is a directory.
     pub(crate) fn file_log(&self, what: &LogCommand) -> CommandResult<Option<Vec<LogEntry>>> {
-        let v = self.volumes.require(what.volume.clone())?;
+        let v = self.volumes.require_received(what.volume.clone())?;
         // The log of a directory, which follows this call, relies on the commit too.
         drop(v.settled_view(what.path.as_ref().unwrap_or(VolumePath::ROOT)));
         let Some(path) = what.path.as_ref().filter(|p| !p.is_root()) else {

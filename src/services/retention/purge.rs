@@ -142,6 +142,7 @@ impl PurgeService {
             return Ok(report);
         };
         self.members.require_administrator()?;
+        self.volumes.require_received(Some(volume.name().clone()))?;
         cellfs_base::git_program::require_git()?;
         if request.accept {
             let accepted = self

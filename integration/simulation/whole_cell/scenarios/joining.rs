@@ -34,6 +34,10 @@ fn assert_withheld(cell: &Cell, node: Node) {
         let answer = ask(cell, node, method, route);
         assert!(answer.contains("HTTP 503"), "{method} {route}: {answer}");
     }
+    for words in [&["log"][..], &["deleted"], &["purge", "old/1", "--dry-run"]] {
+        let said = cell.run(node, words).text();
+        assert!(said.contains("has not received"), "{words:?}: {said}");
+    }
     assert_export_fails(cell, node);
     assert_eq!(cell.status(node).1["incomplete"], true);
     assert!(health_codes(cell, node).contains(&"volume-incomplete".to_owned()));

@@ -382,7 +382,7 @@ impl ObjectService {
     }
 
     async fn list(self: Arc<Self>, command: ListObjectsCommand) -> CommandResult<ObjectPage> {
-        let volume = self.volumes.require(command.volume)?;
+        let volume = self.volumes.require_received(command.volume)?;
         let (after, silent) = match command.after {
             Some(Cid::File(sha256)) => (Some(sha256), Vec::new()),
             _ => (None, self.catch_up_with_catalogs().await),

@@ -128,6 +128,7 @@ impl VolumeService {
         let volume = self.require(request.volume)?;
         if let Some(branch) = request.branch {
             self.members.refuse_if_writer()?;
+            self.require_received(Some(volume.name().clone()))?;
             self.members.refuse_if_read_only()?;
             if self.members.is_leaving() {
                 return Err(
