@@ -74,7 +74,7 @@ fn list_declared(state: &Path) -> Vec<SampleFile> {
     files(state).into_iter().map(declare).collect()
 }
 
-/// Returns the longest file of each declaration. Packs and containers give one of each extension.
+/// Returns the longest file of each kind. The names of one declaration that differ in numbers or hashes are of one kind.
 fn choose_samples(state: &Path) -> Vec<SampleFile> {
     let measure = |sample: &SampleFile| {
         let metadata = state.join(&sample.path).symlink_metadata().expect("a file");
@@ -89,10 +89,10 @@ fn choose_samples(state: &Path) -> Vec<SampleFile> {
     all.sort_by_key(measure);
     let mut samples = BTreeMap::new();
     for sample in all {
-        let is_content = sample.declared.on_damage == DamageAnswer::Repaired;
-        let extension = sample.path.extension().filter(|_| is_content);
-        let kind = (sample.declared.pattern, extension.map(ToOwned::to_owned));
-        samples.insert(kind, sample);
+        let path = sample.path.display().to_string();
+        let parts = path.split_inclusive(['/', '.', '-']);
+        let words = parts.filter(|part| !part.contains(|c: char| c.is_ascii_digit()));
+        samples.insert((sample.declared.pattern, String::from_iter(words)), sample);
     }
     samples.into_values().collect()
 }

@@ -196,7 +196,7 @@ impl GitGateway {
         let cellfs = std::path::absolute(cellfs)?;
         std::fs::create_dir_all(&dir)?;
         let empty = dir.join("empty.git");
-        git_setup::create(&empty, &cellfs).map_err(io::Error::other)?;
+        git_setup::create_empty(&empty, &cellfs).map_err(io::Error::other)?;
         git_setup::link_hooks(&dir, &cellfs)?;
         let sessions = Arc::default();
         let hooks = hook_server::start(&dir, Arc::clone(&host), Arc::clone(&sessions))?;

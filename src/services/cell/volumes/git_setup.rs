@@ -147,6 +147,26 @@ pub fn create(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
     }
 }
 
+/// Returns whether the files that [`configure`] does not renew are those of a new repository.
+fn is_as_created(path: &Path) -> bool {
+    let core = "[core]\n\trepositoryformatversion = 0\n\tfilemode = true\n\tbare = true\n";
+    let config = format!("{core}[include]\n\tpath = {SETTINGS_NAME}\n");
+    let has =
+        |name, text: &str| std::fs::read(path.join(name)).is_ok_and(|old| old == text.as_bytes());
+    has("HEAD", "ref: refs/heads/main\n") && has("config", &config)
+}
+
+/// Like [`create`], for a repository that always stays empty. A damaged one is made anew.
+///
+/// # Errors
+/// Fails on I/O errors.
+pub fn create_empty(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
+    if !is_as_created(path) {
+        ignore_not_found(std::fs::remove_dir_all(path)).map_err(io(path))?;
+    }
+    create(path, cellfs)
+}
+
 /// Durably installs the settings and hooks, skipping up-to-date files. `cellfs` is the executable
 /// run by the hooks.
 ///
@@ -282,6 +302,18 @@ mod tests {
         let mut c = git();
         c.args(["config", "--get", key]).env("GIT_DIR", repo);
         String::from_utf8(c.output().expect("git").stdout).expect("text")
+    }
+
+    #[test]
+    fn an_empty_repository_is_made_anew_after_a_loss() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let repo = dir.path().join("empty.git");
+        create_empty(&repo, Path::new("/cellfs")).expect("made");
+        for name in ["HEAD", "config"] {
+            std::fs::remove_file(repo.join(name)).expect("removed");
+            create_empty(&repo, Path::new("/cellfs")).expect("made anew");
+            assert!(is_as_created(&repo));
+        }
     }
 
     #[test]
