@@ -476,8 +476,8 @@ impl LateExamination<'_> {
             _ if is_inherited && !has_target(&places.late) => Ok(()),
             _ => {
                 let shown = places.current.iter().flat_map(|current| &current.paths);
-                let is_inside = |path: &&VolumePath| self.targets.is_own(path) || is_target(path);
-                let shown = shown.map(|[shown, _]| shown).find(is_inside);
+                let mut shown = shown.map(|[shown, _]| shown);
+                let shown = shown.find(|path| self.targets.is_own(path));
                 self.report(shown.unwrap_or(&content.path), blob, UnlistedFate::Kept)
             }
         }
