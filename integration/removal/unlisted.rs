@@ -334,3 +334,23 @@ fn new_document_keeps_content_that_a_second_purge_takes_from_a_listed_file() {
     );
     assert_eq!(named(&cell), ["d/new", "readme"]);
 }
+
+#[test]
+fn new_document_goes_if_a_concurrent_purge_has_listed_it() {
+    let cell = LocalCell::new(3);
+    cell.write(0, "d/passport", Some("passport\n"));
+    cell.spread(0);
+    cell.write(1, "d/new", Some(SECRET));
+    cell.fetch(1, 2).expect("fetched");
+    purge(&cell, 2, "d", None);
+    purge(&cell, 0, "d", None);
+    reunite(&cell);
+    assert_eq!(named(&cell), ["d/new", ""]);
+
+    for (from, to) in [(2, 1), (1, 2), (1, 0)] {
+        cell.fetch(from, to).expect("fetched");
+    }
+    prune(&cell);
+    assert_eq!(copies(&cell, SECRET), 0);
+    assert_eq!(named(&cell), ["", ""]);
+}

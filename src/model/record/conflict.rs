@@ -6,6 +6,7 @@
 use cellfs_base::id::FileId;
 use cellfs_base::limit::NAME_BYTES_MAX;
 use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
 
 const MARK: &[u8] = b".conflict-";
 /// Default number of hex digits. Name collisions use more digits.
@@ -82,6 +83,17 @@ pub fn orphan_name(id: FileId, was: Option<&EntryName>) -> EntryName {
         None => EntryName::new(format!("lost.conflict-{hex}"))
             .unwrap_or_else(|_| unreachable!("letters, digits and a dash are a name")),
     }
+}
+
+/// Returns the path of which `path` is a conflict copy, or else `path`.
+#[must_use]
+pub fn strip_marks(path: &VolumePath) -> VolumePath {
+    let original = |name: EntryName| {
+        let plain = parse(&name).and_then(|(original, ..)| EntryName::new(original).ok());
+        plain.unwrap_or(name)
+    };
+    let names: Vec<_> = path.names().into_iter().map(original).collect();
+    VolumePath::from_names(&names)
 }
 
 #[cfg(test)]

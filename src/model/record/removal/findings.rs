@@ -7,9 +7,11 @@
 use std::collections::{BTreeSet, HashSet};
 
 use cellfs_base::id::Oid;
+use cellfs_base::path::VolumePath;
 use serde::{Deserialize, Serialize};
 
-use super::{HistoryRemovals, oid_list};
+use super::{HistoryRemovals, PurgeOrder, oid_list};
+use crate::record::conflict;
 use crate::record::model::oid_bytes;
 use crate::record::refs::RefValue;
 
@@ -103,7 +105,7 @@ impl HistoryRemovals {
         let mut parts = self.with_extensions(purge);
         for NotedVersion { note, version, .. } in self.unlisted(UnlistedFate::Kept) {
             if version.purge == purge {
-                parts.extend(self.later_purge_of(note, version.blob));
+                parts.extend(self.later_purge_of(note, version));
             }
         }
         parts
@@ -125,10 +127,7 @@ impl HistoryRemovals {
     /// Like [`Self::unlisted`], for the kept versions that no later purge has removed.
     pub fn kept_versions(&self) -> impl Iterator<Item = NotedVersion<'_>> {
         let kept = self.unlisted(UnlistedFate::Kept);
-        kept.filter(|noted| {
-            self.later_purge_of(noted.note, noted.version.blob)
-                .is_none()
-        })
+        kept.filter(|noted| self.later_purge_of(noted.note, noted.version).is_none())
     }
 
     /// Returns the purged blobs that every node stores for the sake of kept versions, and those that only void purges
@@ -173,17 +172,29 @@ impl HistoryRemovals {
             .collect()
     }
 
-    fn later_purge_of(&self, finding: &RefValue, blob: Oid) -> Option<Oid> {
-        if !self.objects.blobs.contains(&blob) {
+    /// Returns the purge that removes a kept version after all. A purge of the version's whole path does so even if
+    /// it was made before the finding, on a node that already had the version.
+    fn later_purge_of(&self, finding: &RefValue, version: &UnlistedVersion) -> Option<Oid> {
+        if !self.objects.blobs.contains(&version.blob) {
             return None;
         }
-        let mut later = self
-            .purges
-            .iter()
-            .filter(|(note, _)| note.stamp > finding.stamp);
-        let found = later.find(|(_, order)| order.blobs.contains(&blob));
+        let found = self.purges.iter().find(|(note, order)| {
+            let is_concurrent = note.to != version.purge && covers_whole(order, &version.path);
+            (note.stamp > finding.stamp || is_concurrent) && order.blobs.contains(&version.blob)
+        });
         found.map(|(note, _)| note.to)
     }
+}
+
+/// Returns whether a purge names all versions of a path, or of the file whose conflict copy is there.
+fn covers_whole(order: &PurgeOrder, path: &[u8]) -> bool {
+    let scope = order.scope.as_ref();
+    let whole = scope.filter(|scope| scope.before_ms.is_none());
+    let top = whole.and_then(|scope| VolumePath::new(&scope.path).ok());
+    let paths = top.zip(VolumePath::new(path).ok());
+    paths.is_some_and(|(top, path)| {
+        path.starts_with(&top) || conflict::strip_marks(&path).starts_with(&top)
+    })
 }
 
 #[cfg(test)]
@@ -192,7 +203,6 @@ mod tests {
     use cellfs_base::stamp::{Hlc, Stamp};
 
     use super::*;
-    use crate::record::removal::PurgeOrder;
 
     fn id(n: u8) -> Oid {
         Oid::from([n; 20])

@@ -7,9 +7,10 @@ use std::collections::{HashMap, HashSet};
 use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::databases::database_name;
+use cellfs_model::record::conflict;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
-use super::places::{BlobChanges, PlacedBlob, added_by, is_within, strip_conflict_marks};
+use super::places::{BlobChanges, PlacedBlob, added_by, is_within};
 
 /// The changes of a history, by what the author of a purge knew of them.
 #[derive(Debug, Default)]
@@ -34,7 +35,7 @@ pub(super) struct ListedFiles {
 }
 
 fn normalize(place: &PlacedBlob) -> PlacedBlob {
-    (strip_conflict_marks(&place.0), place.1)
+    (conflict::strip_marks(&place.0), place.1)
 }
 
 /// Returns the places to which a commit takes the files that have one of `versions`.
@@ -111,7 +112,7 @@ impl ListedFiles {
     /// Returns whether content at a path belongs to a listed file. That includes the file's merged text, the form in
     /// which clones get the file, and the logs of a database.
     pub(super) fn contains(&self, path: &VolumePath, blob: Oid) -> bool {
-        let path = strip_conflict_marks(path);
+        let path = conflict::strip_marks(path);
         self.blobs.contains(&blob)
             || self.paths.contains(&path)
             || database_of(&path).is_some_and(|database| self.paths.contains(&database))

@@ -31,21 +31,11 @@ pub(in crate::removal) struct BlobChanges {
     pub(super) deleted: Vec<PlacedBlob>,
 }
 
-/// Returns the path of which `path` is a conflict copy, or else `path`.
-pub(super) fn strip_conflict_marks(path: &VolumePath) -> VolumePath {
-    let original = |name: EntryName| {
-        let plain = conflict::parse(&name).and_then(|(original, ..)| EntryName::new(original).ok());
-        plain.unwrap_or(name)
-    };
-    let names: Vec<_> = path.names().into_iter().map(original).collect();
-    VolumePath::from_names(&names)
-}
-
 /// Returns whether a path is at or below `target`, or is a conflict copy or a log of `target`.
 pub(in crate::removal) fn is_within(path: &VolumePath, target: &VolumePath) -> bool {
     path.starts_with(target)
         || logs_of(target).contains(path)
-        || strip_conflict_marks(path).starts_with(target)
+        || conflict::strip_marks(path).starts_with(target)
 }
 
 /// Compares two trees. Without `old`, every wanted blob of `new` counts as added.
