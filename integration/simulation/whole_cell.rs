@@ -293,6 +293,13 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
         9300796,
         "join n2 share; join n3 share; forget-stolen n2 n1; count n2; fill-disk n2; write-until-refused n2; forget n2 n3",
     ),
+    // A lost pack had the manifest of an object of which the node has no copy.
+    (
+        65,
+        "join n2 share; join n3 none; write n1 a/1 large; write n2 b/1 small; count n2; count n3; remove-file n1 \
+         kill; write n2 b/2 small; remove-file n1 kill; add n2 large command; remove-file n1 stop; add n2 large \
+         command; remove-file n1 kill; order n3 a on; remove-file n2 stop; add n2 large command; remove-file n1 stop",
+    ),
 ];
 
 #[test]

@@ -194,19 +194,27 @@ impl ScrubService {
             .with_state(name, |state| state.fetched += objects);
     }
 
-    /// Lists the top nodes of the manifests of retained files. No commit names those of objects and git-lfs uploads.
+    /// Lists the top nodes of the manifests of retained files, and the heads of those of all objects. No commit names those
+    /// of objects and git-lfs uploads.
     fn list_kept_manifests(&self, volume: &Arc<Volume>) -> Vec<Oid> {
         let large = volume.large_files();
         if !large.has_chunks() {
             return Vec::new();
         }
-        match self.volumes.large_file_index(volume) {
+        let mut roots = match self.volumes.large_file_index(volume) {
             Ok(index) => index.list_manifest_roots(|head| large.is_retained(head)),
             Err(error) => {
                 tracing::warn!(volume = %volume.name(), %error, "cannot list the manifests");
                 Vec::new()
             }
+        };
+
+        // A node asks no member for the head of an object that its index has, even if it has no copy.
+        let add_head = |_, head: Option<Oid>| roots.extend(head);
+        if let Err(error) = self.objects.visit_objects(volume, add_head) {
+            tracing::warn!(volume = %volume.name(), %error, "cannot list the objects");
         }
+        roots
     }
 
     /// Repairs and opens the volumes whose history is damaged, as soon as a member is connected. Gives up after a short
