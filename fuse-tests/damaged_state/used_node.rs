@@ -189,8 +189,9 @@ impl UsedNode {
         }
 
         node.cli(&["order", &path_of(&node, "ledger")]);
-        // The facts leave this file out: its read waits for the voter, which distrusts a restored log.
         commit(&node, "ledger/entry", "an ordered write");
+        // A voter distrusts a restored log, and each trial would wait for it. The log stays on the disk.
+        node.cli(&["order", &path_of(&node, "ledger"), "--off"]);
         server_repository(lab, "main");
         let port = free_port();
         let mirror_server = serve_git(lab, &mut Command::new("env"), "127.0.0.1", port);
