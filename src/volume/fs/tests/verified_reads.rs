@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::FileExt;
 
+use cellfs_storage::chunk::CHUNK_BYTES_MAX;
 use testkit::{SeededRng, noise};
 
 use super::large::{LEN, TEST_THRESHOLD, bytes, head, is_contained, put_bytes, soon};
@@ -46,7 +47,8 @@ fn a_large_file_is_hashed_once_and_only_then_gets_passthrough() {
     let chunks = volume.chunks().unwrap();
 
     assert!(!gets_passthrough(&folder, ino));
-    assert_eq!(chunks.count_hashed_bytes(), 0, "an open hashes nothing");
+    // An open reads only the first bytes, which tell whether the file is a database.
+    assert!(chunks.count_hashed_bytes() <= u64::from(CHUNK_BYTES_MAX));
     folder.read(ino, 0, 4096).unwrap();
     assert!(!gets_passthrough(&folder, ino));
 
