@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use cellfs_base::io_error::if_present;
 use cellfs_storage::chunk::store::ChunkSalvager;
 use cellfs_storage::git::repair;
+use cellfs_volume::recovery::backup_copy::has_lost_object_file;
 
 /// Verifies backups, and reads only once what they share.
 #[derive(Debug, Default)]
@@ -49,10 +50,22 @@ pub(super) fn hash_small_files(dir: &Path) -> io::Result<[u8; 32]> {
     Ok(hasher.finalize().into())
 }
 
+/// Returns whether a backup has lost a file, or has damage outside its packs. `checksum` is what [`hash_small_files`]
+/// gave for the volumes when the backup was made.
+pub(super) fn has_changed_files(backup: &Path, checksum: [u8; 32]) -> io::Result<bool> {
+    let volumes = backup.join("volumes");
+    for volume in list_paths(&volumes)? {
+        if has_lost_object_file(&volume)? {
+            return Ok(true);
+        }
+    }
+    Ok(hash_small_files(&volumes)? != checksum)
+}
+
 impl BackupVerifier {
-    /// `checksum` is what [`hash_small_files`] gave for the volumes when the backup was made.
+    /// For `checksum`, see [`has_changed_files`].
     pub(super) fn is_damaged(&mut self, backup: &Path, checksum: [u8; 32]) -> io::Result<bool> {
-        if hash_small_files(&backup.join("volumes"))? != checksum {
+        if has_changed_files(backup, checksum)? {
             return Ok(true);
         }
         for volume in list_paths(&backup.join("volumes"))? {

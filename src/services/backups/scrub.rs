@@ -15,7 +15,7 @@ use cellfs_storage::chunk::store::ChunkSalvager;
 use cellfs_storage::git::repair;
 
 use super::BackupService;
-use super::damage::{hash_small_files, list_paths};
+use super::damage::{has_changed_files, list_paths};
 use super::store::BackupRecord;
 use crate::blocking::Blocking;
 use crate::copies::scrub::{STEP_INTERVAL, step_bytes};
@@ -156,7 +156,7 @@ impl BackupService {
         match &check.part {
             BackupPart::SmallFiles => {
                 let dir = self.state.shelf.dir.path_of(&check.backup.name);
-                Ok(hash_small_files(&dir.join("volumes"))? != check.backup.checksum)
+                has_changed_files(&dir, check.backup.checksum)
             }
             BackupPart::GitPack(index) => Ok(!index.with_extension("pack").try_exists()?
                 || repair::is_damaged(index, &mut |_| {})?),

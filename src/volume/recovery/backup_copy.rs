@@ -18,6 +18,9 @@ use crate::history::writer::CommitWriter;
 use crate::state_files::{DeclaredFile, STATE_FILES};
 use crate::{Volume, VolumeResult};
 
+/// In a copy, names each file with git objects. A pack that is lost together with its index leaves no other trace.
+const OBJECT_FILES_LIST: &str = "git/objects/info/cellfs-copied";
+
 /// Lists the names in a volume's directory that a copy has, in the order of their declarations. The large content is
 /// left out, because it may be on another disk.
 fn list_copied_names() -> Vec<&'static str> {
@@ -92,6 +95,42 @@ fn is_unfinished_pack(file: &Path) -> bool {
     is_in_pack_dir && !(file.with_extension("idx").exists() && file.with_extension("pack").exists())
 }
 
+/// Writes [`OBJECT_FILES_LIST`] into a new copy.
+fn list_object_files(dir: &Path) -> io::Result<()> {
+    let objects = dir.join("git/objects");
+    let mut text = String::new();
+    for group in fs::read_dir(&objects)? {
+        let group = group?;
+        if group.file_name() == "info" || !group.file_type()?.is_dir() {
+            continue;
+        }
+        for file in fs::read_dir(group.path())? {
+            let path = Path::new(&group.file_name()).join(file?.file_name());
+            text += &format!("{}\n", path.display());
+        }
+    }
+
+    // A volume that comes from a backup has a list already, to which the copy has a hard link.
+    let list = dir.join(OBJECT_FILES_LIST);
+    if_present(fs::remove_file(&list))?;
+    fs::create_dir_all(objects.join("info"))?;
+    fs::write(list, text)
+}
+
+/// Returns whether the copy of a volume lacks a file with git objects. Copies of earlier releases cannot tell.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn has_lost_object_file(dir: &Path) -> io::Result<bool> {
+    let list = if_present(fs::read(dir.join(OBJECT_FILES_LIST)))?.unwrap_or_default();
+    for name in String::from_utf8_lossy(&list).lines() {
+        if !dir.join("git/objects").join(name).try_exists()? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Copies a volume, and returns the heads of the copy. The caller syncs the disks.
 ///
 /// # Errors
@@ -108,6 +147,7 @@ pub fn copy_volume(volume: &Volume, target: &CopyTarget) -> VolumeResult<Vec<Oid
         }
         Ok(worker.volume.view().head_ids())
     })??;
+    list_object_files(&target.dir)?;
 
     if volume.large_files().has_chunks() {
         // A mark promises that the chunks are there, so the marks are copied first.

@@ -320,26 +320,43 @@ fn a_damaged_backup_is_named_and_a_purge_waits_for_an_intact_one() {
     });
 }
 
+/// Damages a git pack of the first backup, and waits until the node says so.
+fn check_paced_scrub(cell: &mut Cell, damage: fn(&Path)) {
+    let bytes = draw_bytes(cell, 50_000);
+    write_file(cell, 1, "top", &bytes);
+    join_as(cell, VAULT, "reader", &["--backups", "30d"]);
+    wait_for("the first backup", || {
+        !list_backups(cell).is_empty() && health_codes(cell, VAULT).is_empty()
+    });
+
+    let backup = list_backups(cell).pop().expect("a backup");
+    let mut packs = list_files(Path::new(&backup));
+    packs.retain(|path| path.extension().is_some_and(|found| found == "pack"));
+    damage(&packs[0]);
+    wait_for("the warning", || {
+        command(cell, VAULT, "node backups --json").contains("is damaged on the disk")
+    });
+}
+
 #[test]
 fn the_paced_scrub_finds_damage_that_only_a_backup_has() {
     simulate_without_ledger(2, |cell| {
-        let bytes = draw_bytes(cell, 50_000);
-        write_file(cell, 1, "top", &bytes);
-        join_as(cell, VAULT, "reader", &["--backups", "30d"]);
-        wait_for("the first backup", || {
-            !list_backups(cell).is_empty() && health_codes(cell, VAULT).is_empty()
+        check_paced_scrub(cell, |pack| {
+            // A new file leaves the node's own link to the pack intact.
+            let mut bytes = fs::read(pack).expect("a pack");
+            bytes[20] ^= 1;
+            fs::remove_file(pack).expect("removed");
+            fs::write(pack, bytes).expect("written");
         });
+    });
+}
 
-        // A new file leaves the node's own link to the pack intact.
-        let backup = list_backups(cell).pop().expect("a backup");
-        let mut packs = list_files(Path::new(&backup));
-        packs.retain(|path| path.extension().is_some_and(|found| found == "pack"));
-        let mut bytes = fs::read(&packs[0]).expect("a pack");
-        bytes[20] ^= 1;
-        fs::remove_file(&packs[0]).expect("removed");
-        fs::write(&packs[0], bytes).expect("written");
-        wait_for("the warning", || {
-            command(cell, VAULT, "node backups --json").contains("is damaged on the disk")
+#[test]
+fn the_paced_scrub_misses_no_pack_that_a_backup_has_lost_with_its_index() {
+    simulate_without_ledger(2, |cell| {
+        check_paced_scrub(cell, |pack| {
+            fs::remove_file(pack).expect("removed");
+            fs::remove_file(pack.with_extension("idx")).expect("removed");
         });
     });
 }

@@ -68,7 +68,7 @@ fn a_large_file_is_hashed_once_and_only_then_gets_passthrough() {
 
 #[test]
 fn a_rotted_cache_file_is_written_again_from_its_blob() {
-    ABOVE.set(crate::large::NEVER);
+    ABOVE.set(NEVER);
     let dir = tempfile::tempdir().unwrap();
     let content = noise(2, LEN);
     let first = volume(dir.path(), 1);
