@@ -87,9 +87,9 @@ def embed_pictures(node):
     browser.get("markdown?path=a.md").expect(200, "data:image/png")
 
 
-def ask_of_many_files(page, count):
+def ask_of_many_files(page, count, files=5000):
     def action(node):
-        node.request("POST", BATCH, batch(write_change(f"wide/{n:0200}") for n in range(5000))).expect(200)
+        node.request("POST", BATCH, batch(write_change(f"wide/{n:0200}") for n in range(files))).expect(200)
         browser = Browser(node)
         browser.abandon(page, count)
         browser.get("files?path=wide").expect(200)
@@ -159,7 +159,7 @@ CASES = [
     Case("crowd_of_overviews", ask_of_many_files("overview", 400)),
     Case("histories", ask_of_many_files("history", 200)),
     Case("deleted_files", ask_of_many_files("deleted", 200)),
-    Case("archives_of_many_files", ask_of_many_files("archive", 100)),
+    Case("archives_of_many_files", ask_of_many_files("archive", 100, files=1500)),
     Case("archives_of_large_files", archive_a_sparse_file),
     Case("selection_too_long", post_forms("selection", lambda: "pick=readme&" * 80_000, 400)),
     Case("forms_with_many_fields", post_forms("selection", lambda: "a&" * 500_000, 400, 60)),

@@ -99,6 +99,7 @@ fn run_inner(
     let inherited = InheritedState::read(&mut options);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
+        .max_blocking_threads(blocking_threads_max())
         .enable_all()
         .thread_name(thread_panics::RUNTIME_THREAD)
         .build()
@@ -623,4 +624,11 @@ async fn drain(node: &Arc<NodeInner>, peers: &Arc<PeerNetwork>) {
     node.cell.stop.cancel();
 
     peers.shutdown().await;
+}
+
+/// Returns the most blocking threads. Each has a stack of 2 MiB, and a burst of requests starts more threads than run at
+/// once. The least number leaves some beside those that slow uploads and archives can hold.
+fn blocking_threads_max() -> usize {
+    let affordable = cellfs_base::memory::total_bytes() / (6 << 20);
+    usize::try_from(affordable).map_or(512, |count| count.clamp(96, 512))
 }

@@ -95,7 +95,7 @@ impl Files {
     fn with_backend(backend: impl FilesBackend + 'static) -> Self {
         Self {
             backend: Box::new(backend),
-            upload_slots: Semaphore::new(error::UPLOADS_MAX),
+            upload_slots: Semaphore::new(error::uploads_max()),
             old_senders: OnceLock::new(),
         }
     }

@@ -8,7 +8,7 @@ use std::io;
 use cellfs_base::cid::Cid;
 use cellfs_base::id::VolumeName;
 use cellfs_base::limit::PATH_BYTES_MAX;
-use cellfs_base::memory::MemoryShortage;
+use cellfs_base::memory::{self, MemoryShortage};
 use cellfs_base::path::VolumePath;
 use cellfs_base::volume_limits::LimitRefusal;
 use cellfs_control::failure::CommandError;
@@ -27,6 +27,8 @@ use crate::volumes::large_file_index::LargeFileIndexError;
 pub const CONTENT_BYTES_MAX: u64 = 1 << 40;
 /// The most uploads into temporary files at once.
 pub(super) const UPLOADS_MAX: usize = 64;
+/// A node takes one such upload for each part of its memory of this size. An upload holds a thread and its buffers.
+const MEMORY_PER_UPLOAD_BYTES: u64 = 16 << 20;
 /// The most changes in one commit.
 pub const BATCH_CHANGES_MAX: usize = 10_000;
 /// The most bytes in the small files of a batch, which pass through memory together.
@@ -72,7 +74,7 @@ pub enum FilesError {
     #[error("the body is longer than the limit of {CONTENT_BYTES_MAX} bytes")]
     ContentTooLong,
     /// All slots for large uploads are taken.
-    #[error("the node has reached its limit of {UPLOADS_MAX} large uploads at once")]
+    #[error("the node has reached its limit of {} large uploads at once", uploads_max())]
     TooManyUploads,
     /// The client has sent no content for too long.
     #[error("the upload stalled")]
@@ -164,6 +166,12 @@ pub enum FilesError {
     /// Other requests hold the memory that the content needs.
     #[error("{}", MemoryShortage)]
     ShortOfMemory,
+}
+
+/// Returns [`UPLOADS_MAX`], or fewer on a node with little memory.
+pub(super) fn uploads_max() -> usize {
+    let affordable = memory::total_bytes() / MEMORY_PER_UPLOAD_BYTES;
+    usize::try_from(affordable).map_or(UPLOADS_MAX, |count| count.clamp(1, UPLOADS_MAX))
 }
 
 impl From<MemoryShortage> for FilesError {
