@@ -192,7 +192,7 @@ CASES = [
         True,
     ),
     Case("batch_with_many_copies", copy_often(5000, 413)),
-    Case("batch_with_copies_that_fit", copy_often(20, 200)),
+    Case("batch_with_copies_that_fit", copy_often(87, 200)),
     Case("file_with_the_deepest_path", answers("PUT", f"{FILES}{DEEP}f", lambda: b"x", 201)),
     Case("file_with_a_deeper_path", answers("PUT", f"{FILES}{DEEP * 7}f", lambda: b"x", 414)),
     Case("file_below_a_huge_threshold", upload_below_a_huge_threshold),

@@ -278,6 +278,7 @@ CASES = [
     Case("push_of_too_many_refs", push_too_many_refs),
     Case("push_of_a_deep_tree", pushing(deep_tree(2000), TAKEN)),
     Case("push_of_a_deeper_tree", pushing(deep_tree(50_000), "ng ")),
+    Case("push_of_the_widest_tree", pushing(wide_tree(87_000), TAKEN)),
     Case("push_of_a_wide_tree", pushing(wide_tree(400_000), TOO_MANY)),
     Case("push_of_repeated_trees", pushing(repeated_trees(9), TOO_MANY)),
     Case("push_of_repeated_empty_trees", pushing(repeated_trees(9, {}), TOO_MANY)),

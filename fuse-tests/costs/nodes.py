@@ -57,6 +57,7 @@ class Node:
         url = urllib.parse.urlsplit(self.cli("volume", "url", "--write").strip())
         self.port = url.port
         self.token = url.password or url.username
+        self.git_answer = (200, "refs/heads/main")
         self.write("readme", b"hello\n")
 
     def cli(self, *words):
@@ -134,6 +135,6 @@ class Node:
         self.write("afterwards", b"alive\n")
         self.request("GET", "/v1/files/cell/afterwards").expect(200, "alive")
         self.request("GET", "/v1/status").expect(200)
-        self.request("GET", "/cell.git/info/refs?service=git-upload-pack").expect(200, "refs/heads/main")
+        self.request("GET", "/cell.git/info/refs?service=git-upload-pack").expect(*self.git_answer)
         wait_until(lambda: not self.is_working())
         self.request("GET", "/v1/node").expect(200)

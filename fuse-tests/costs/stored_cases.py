@@ -27,8 +27,8 @@ def merging(driver, build):
     """`build` returns the text for two marks, of which each side changes one."""
 
     def action(first, second):
-        name = f"file.{driver}"
-        rules = {".gitattributes": f"{name} merge={driver}\n".encode()}
+        name = f"file.{driver or 'txt'}"
+        rules = {".gitattributes": f"{name} merge={driver}\n".encode()} if driver else {}
         base, left, right = build(b"0", b"0"), build(b"1", b"0"), build(b"0", b"2")
         diverge(first, second, rules | {name: base}, {name: left}, {name: right})
         versions = [sorted(path.read_bytes() for path in node.folder.glob("file*")) for node in (first, second)]
@@ -137,6 +137,14 @@ def below_rules(name, build):
     return action
 
 
+def below_too_many_rules(name, build):
+    def action(node):
+        below_rules(name, build)(node)
+        node.git_answer = (500, "too many lines")
+
+    return action
+
+
 def merge_databases(first, second):
     def side(mark):
         header = b"SQLite format 3\0" + struct.pack(">HBB", 1, 2, 2) + b"\0\x40\x20\x20" + mark * 4 + b"\xff" * 72
@@ -211,6 +219,36 @@ CASES = [
         ),
         nodes=2,
     ),
+    Case(
+        "merge_of_the_most_json_items",
+        merging("json", around(b'{"a":?,"b":[', lambda: b"0," * 98_000 + b'0],"d":[' + b"0," * 98_000, b'0],"c":?}')),
+        nodes=2,
+    ),
+    Case(
+        "merge_of_the_most_json_maps",
+        merging("json", around(b'{"a":?,"b":[', lambda: b'{"a":0},' * 24_500, b'0],"c":?}')),
+        nodes=2,
+    ),
+    Case(
+        "merge_of_the_most_yaml_maps",
+        merging("yaml", around(b"a: &a ?\nb:\n", lambda: b"- a:\n" * 49_000, b"- *a\nc: ?\n")),
+        nodes=2,
+    ),
+    Case(
+        "merge_of_the_most_toml_keys",
+        merging("toml", around(b"_a=?\n_b=0\n", lambda: numbered(b"%x=0\n", MIB - 50 * KIB), b"_c=?\n")),
+        nodes=2,
+    ),
+    Case(
+        "merge_of_the_most_toml_tables",
+        merging("toml", around(b"a=?\n", lambda: b"".join(b"[_%x]\na=0\n" % n for n in range(32_000)), b"c=?\n")),
+        nodes=2,
+    ),
+    Case(
+        "merge_of_json_lists_as_text",
+        merging("", around(b"[?,\n0,\n", lambda: (b"[" * 40 + b"0" + b"]" * 40 + b",") * 12_700, b"\n0,\n?]\n")),
+        nodes=2,
+    ),
     Case("merge_of_databases", merge_databases, nodes=2),
     Case("repository_with_a_huge_delta", in_repository(commit_from_a_huge_delta), True, 2),
     Case("repository_with_a_delta_chain", in_repository(commit_from_a_delta_chain), nodes=2),
@@ -219,8 +257,9 @@ CASES = [
     Case("repository_with_long_logs", in_repository(reftable_of_long_logs), nodes=2),
     Case("repository_with_a_long_config", in_repository(long_config), nodes=2),
     Case("long_gitignore", below_rules(".gitignore", lambda: b"b\n" * (MIB // 2))),
-    Case("huge_gitignore", below_rules(".gitignore", lambda: b"b\n" * 12 * MIB)),
-    Case("huge_gitattributes", below_rules(".gitattributes", lambda: b"b c\n" * 6 * MIB)),
+    Case("huge_gitignore", below_too_many_rules(".gitignore", lambda: b"b\n" * 12 * MIB)),
+    Case("huge_gitattributes", below_too_many_rules(".gitattributes", lambda: b"b c\n" * 6 * MIB)),
+    Case("longest_gitattributes", below_rules(".gitattributes", lambda: b"b text\n" * 520_000)),
     Case("gitattributes_with_macros", below_rules(".gitattributes", macro_chain)),
     Case("cellfsignore_with_stars", below_rules(".cellfsignore", lambda: STARS * 100)),
     Case("trash_with_long_info", trash_with_long_info),

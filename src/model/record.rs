@@ -71,7 +71,7 @@ pub enum RecordError {
     /// The rule files that apply to a directory would not fit into the node's memory.
     #[error(
         "the .gitignore and .gitattributes files for /{0} have too many lines for the memory of this node; \
-         shorten them, or use a node with more memory"
+         shorten them before a push, and give the node more memory if the history has them already"
     )]
     TooManyRules(String),
     /// The files of a push would not fit into the node's memory once their encodings and line ends are converted.

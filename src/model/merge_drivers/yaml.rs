@@ -42,7 +42,7 @@ impl KeyedFormat for YamlFormat {
 }
 
 impl StructuredFormat for YamlFormat {
-    /// A dash or a question mark can begin an item, and each tag can repeat the prefix of a `%TAG` line.
+    /// A colon can begin a map, a dash or a question mark an item, and each tag can repeat the prefix of a `%TAG` line.
     fn weigh(text: &[u8]) -> usize {
         const ITEM_BYTES: usize = 256;
         let begins_item =
@@ -53,7 +53,8 @@ impl StructuredFormat for YamlFormat {
         let directives = lines.filter(|line| line.windows(4).any(|word| word == b"%TAG"));
         let prefix_len = directives.map(<[u8]>::len).max().unwrap_or(0);
         let tags = text.iter().filter(|byte| **byte == b'!').count();
-        weigh_signs(text) + items + tags.saturating_mul(prefix_len) / ITEM_BYTES
+        let colons = text.iter().filter(|byte| **byte == b':').count();
+        weigh_signs(text) + 2 * colons + items + tags.saturating_mul(prefix_len) / ITEM_BYTES
     }
 
     fn parse(text: &str) -> Option<ParsedValue> {

@@ -74,7 +74,10 @@ pub enum FilesError {
     #[error("the body is longer than the limit of {CONTENT_BYTES_MAX} bytes")]
     ContentTooLong,
     /// All slots for large uploads are taken.
-    #[error("the node has reached its limit of {} large uploads at once", uploads_max())]
+    #[error(
+        "the node has reached its limit of {} large uploads at once",
+        uploads_max()
+    )]
     TooManyUploads,
     /// The client has sent no content for too long.
     #[error("the upload stalled")]
