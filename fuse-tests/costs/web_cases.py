@@ -137,7 +137,6 @@ CASES = [
     Case(
         "difference_of_shuffled_lines",
         compare_versions(lambda: shuffled_lines(1, 4096, MIB - KIB), lambda: shuffled_lines(2, 4096, MIB - KIB)),
-        True,
     ),
     Case("difference_of_spaced_changes", compare_versions(lambda: spaced_changes(b"x"), lambda: spaced_changes(b"y"))),
     Case("difference_of_empty_lines", compare_versions(lambda: b"\n" * 4 * MIB, lambda: b"\n\na\n" * MIB)),

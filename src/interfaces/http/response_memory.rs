@@ -13,8 +13,8 @@ use hyper::{Method, Request, Response, StatusCode, header};
 
 use super::reply::{ResponseBody, json, set_header, stream, text};
 
-/// The buffers of a streamed download, in its queue and in its connection.
-const DOWNLOAD_BYTES: u64 = 4 << 20;
+/// The buffers of a streamed download, in its queue and in its connection, and the thread that reads for it.
+const DOWNLOAD_BYTES: u64 = 8 << 20;
 
 /// Most handlers take a thread with its stack. Like the memory, the queue belongs to the process.
 static QUESTIONS: LazyLock<WorkQueue<8>> = LazyLock::new(WorkQueue::default);
