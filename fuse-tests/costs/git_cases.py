@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import os
 import socket
 import subprocess
 
@@ -216,11 +217,13 @@ def push_endless_commands(node):
 def abandon_a_push(node):
     pack = Pack()
     base = pack.add("blob", ZEROS)
-    for number in range(5000):
+    for number in range(20_000):
         delta = b"\x80\x80\x40\x82\x80\x80\x08" + b"\xf0\x00\x00\x10" * 16 + b"\x02" + number.to_bytes(2, "big")
         pack.add_delta(f"{number:040x}", base, delta)
     body = encode_push(node, pack, {"refs/tags/t": base})
-    node.abandon([node.begin("POST", "/cell.git/git-receive-pack", body, PUSH)])
+    # git gets 5 s to remove its quarantine, and resolves deltas on up to 20 threads meanwhile.
+    grace_cpu_s = 5 * min(os.cpu_count(), 20)
+    node.abandon([node.begin("POST", "/cell.git/git-receive-pack", body, PUSH)], grace_cpu_s)
 
 
 def send_fetches(count, size, statuses):

@@ -120,7 +120,7 @@ class Node:
         time.sleep(0.5)
         return abs(self.count_cpu() - before) > 0.03
 
-    def abandon(self, connections):
+    def abandon(self, connections, grace_cpu_s=0):
         """Lets the node begin the work for some requests, and checks that the work ends with them."""
         start = self.count_cpu()
         wait_until(lambda: not self.is_working() or self.count_cpu() > start + 1)
@@ -128,7 +128,7 @@ class Node:
             connection.close()
         start = self.count_cpu()
         while self.is_working():
-            assert self.count_cpu() < start + ABANDONED_CPU_S, "the work goes on without its clients"
+            assert self.count_cpu() < start + ABANDONED_CPU_S + grace_cpu_s, "the work goes on without its clients"
 
     def check_health(self):
         """The node must commit a write, answer commands and clients, and come to rest."""
