@@ -113,6 +113,12 @@ fn crash(v: &Volume, dir: &Path, n: u8) -> Arc<Volume> {
 
 /// Like `crash`, but first runs `last` without committing the changes.
 fn crash_after(v: &Volume, dir: &Path, n: u8, last: impl FnOnce() + Send + 'static) -> Arc<Volume> {
+    leave_crashed(v, dir, last);
+    volume(dir, n)
+}
+
+/// Like [`crash_after`], without opening the volume again.
+fn leave_crashed(v: &Volume, dir: &Path, last: impl FnOnce() + Send + 'static) {
     let from = dir.to_owned();
     let to = dir.with_extension("crashed");
     let copied = {
@@ -126,7 +132,6 @@ fn crash_after(v: &Volume, dir: &Path, n: u8, last: impl FnOnce() + Send + 'stat
     v.stop().unwrap();
     std::fs::remove_dir_all(dir).unwrap();
     std::fs::rename(to, dir).unwrap();
-    volume(dir, n)
 }
 
 impl VolumeFs {

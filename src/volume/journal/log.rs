@@ -266,6 +266,8 @@ fn scan_segments(dir: &Path) -> io::Result<SegmentScan> {
         // The number of lost entries is unknown. New entries must not get numbers that a head
         // record covers.
         r.next = r.next.max(upto + 1);
+        // The new segment must not take the name of a damaged one that has no valid entry.
+        r.next = r.next.max(r.damaged.last().map_or(0, |first| first + 1));
     }
     Ok(r)
 }

@@ -297,14 +297,14 @@ fn a_lost_overlay_file_is_reported_unless_its_file_was_deleted() {
     let dir = dir.path().join("v");
     let v = volume(&dir, 1);
     let f = fs(&v);
-    let overlay = dir.join("overlay");
-    let v = crash_after(&v, &dir, 1, move || {
+    leave_crashed(&v, &dir, move || {
         let text = "x".repeat(200 << 10);
         put(&f, "thesis", &text);
         put(&f, "scratch", &text);
         f.unlink(ROOT_INO, b"scratch").unwrap();
-        std::fs::remove_dir_all(overlay).unwrap();
     });
+    std::fs::remove_dir_all(dir.join("overlay")).unwrap();
+    let v = volume(&dir, 1);
     let notes = cellfs_base::damage_notes::DamageNotes::in_dir(&dir).list_warnings();
     assert!(
         matches!(&notes[..], [note] if note.contains("latest writes to thesis")),
