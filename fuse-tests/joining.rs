@@ -31,7 +31,9 @@ fn a_lone_node_with_a_secret_serves_until_it_meets_an_older_cell() {
     let slow = ["--download-rate", "10K", "--limit-local"];
     let setup = lab.node("n2").args(secret).args(["--join", &host]);
     let newer = setup.args(slow).start();
-    assert!(list_by_http(&newer).ends_with("200"));
+    newer.write("own", "text");
+    newer.wait_committed();
+    assert!(list_by_http(&newer).contains("own"));
 
     let _older = older.start();
     wait_until(SOON, || newer.cell().behind > 0, || newer.log());

@@ -90,6 +90,7 @@ fn list(show: &OutputArgs) -> CommandResult<()> {
         .optional("DEFAULT BRANCH", |row| row.default_branch.as_ref())
         .column("VIEW", |row| match (&row.error, &row.view) {
             (Some(error), _) => error.clone(),
+            (None, _) if row.incomplete => "not received yet".to_owned(),
             (None, Some(view)) => format!("{view:.12}"),
             (None, None) if row.default_branch.is_some() => "empty".to_owned(),
             (None, None) => "not here".to_owned(),

@@ -192,6 +192,14 @@ pub(super) fn full_error(
     };
     let mut response = full_page(request, &view, None);
     *response.status_mut() = error.status;
+    invite_retry(response)
+}
+
+/// Adds `Retry-After` if the response says that the node is unavailable for now.
+pub(super) fn invite_retry(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
+    if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+        set_header(&mut response, header::RETRY_AFTER, 1);
+    }
     response
 }
 

@@ -269,7 +269,7 @@ impl HistoryService {
     }
 
     pub(crate) fn merges(&self, what: &MergesCommand) -> CommandResult<MergesResponse> {
-        let v = self.volumes.require(what.volume.clone())?;
+        let v = self.volumes.require_received(what.volume.clone())?;
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
         let history = self.volumes.history(&v);
         let read = || history.merges(&history_tip(&v.view()), v.name().as_str(), limit);

@@ -19,7 +19,7 @@ use cellfs_base::stamp::Dot;
 use cellfs_base::sync::lock;
 use cellfs_base::timeouts;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_network::peers::limit_silence;
+use cellfs_network::peers::{MemberInfo, limit_silence};
 use cellfs_network::request::RequestError;
 use cellfs_volume::Volume;
 use futures::StreamExt;
@@ -31,6 +31,7 @@ use self::verdict::{
 use crate::blocking::Blocking;
 use crate::levels::wire::{PathVersion, VersionRequest};
 use crate::members::MemberService;
+use crate::members::state_keys::VERSION_KEY;
 use crate::objects::ObjectService;
 use crate::replication::ReplicationService;
 use crate::roles::RoleService;
@@ -45,6 +46,8 @@ const ASKED_MAX: usize = 8;
 const VOLUMES_AT_ONCE: usize = 16;
 /// The pause between two looks while no member is connected.
 const OFFLINE_PAUSE: Duration = Duration::from_secs(1);
+/// These releases do not know whether they have received a volume.
+const RELEASES_WITHOUT_MARKS: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
 
 /// Ends the wait for the list of volumes and for each volume.
 pub struct ReceiptService {
@@ -70,9 +73,18 @@ pub(crate) struct MemberAnswer {
     time: Instant,
 }
 
+/// What follows if a member names no commit of a volume.
+#[derive(Clone, Copy, Debug)]
+enum AbsenceMeaning {
+    Empty,
+    /// Only some nodes store the volume, so the member counts only if it has opened the volume.
+    MayBeElsewhere,
+    /// The member's release gives the same answer while it is still joining.
+    MayBeJoining,
+}
+
 impl MemberAnswer {
-    /// `knows_absence` says that a member without the volume would know of its commits.
-    fn to_word(&self, volume: Option<&Volume>, knows_absence: bool) -> MemberWord {
+    fn to_word(&self, volume: Option<&Volume>, absence: AbsenceMeaning) -> MemberWord {
         let has_all = |heads: &[Dot]| {
             heads.is_empty() || volume.is_some_and(|volume| volume.view().contains(heads))
         };
@@ -85,10 +97,14 @@ impl MemberAnswer {
             MemberWord::HasCommits {
                 are_here: has_all(heads) || has_all(&self.first_heads),
             }
-        } else if self.version.tag.is_some() || knows_absence {
-            MemberWord::HasNone
         } else {
-            MemberWord::CannotTell
+            match absence {
+                AbsenceMeaning::MayBeJoining => MemberWord::Awaits { are_here: true },
+                AbsenceMeaning::MayBeElsewhere if self.version.tag.is_none() => {
+                    MemberWord::CannotTell
+                }
+                AbsenceMeaning::MayBeElsewhere | AbsenceMeaning::Empty => MemberWord::HasNone,
+            }
         }
     }
 }
@@ -224,17 +240,42 @@ impl ReceiptService {
     fn gather_members(&self, id: &VolumeName, volume: Option<&Volume>) -> Vec<MemberEvidence> {
         let answers = self.answers_about(id);
         let connected = self.members.connected();
-        let knows_absence =
-            self.roles.volume_hosts(id).is_none() || self.volumes.was_just_created(id);
-        let describe = |node: NodeId| MemberEvidence {
-            word: answers
-                .get(&node)
-                .map(|answer| answer.to_word(volume, knows_absence)),
-            is_connected: connected.contains(&node),
-            is_host: self.roles.hosts_volume(node, id),
+        let heads = volume.map(|volume| volume.view().heads.to_vec());
+        let describe = |member: MemberInfo| {
+            let node = member.node;
+            // The list of volumes comes with the settings, which every release passes on.
+            let absence = match volume {
+                Some(_) => self.interpret_absence(id, &member),
+                None => AbsenceMeaning::Empty,
+            };
+            MemberEvidence {
+                word: answers.get(&node).map(|answer| answer.to_word(volume, absence)),
+                is_connected: connected.contains(&node),
+                is_host: self.roles.hosts_volume(node, id),
+                has_head_here: heads.iter().flatten().any(|head| head.node == node),
+            }
         };
-        let others = self.members.others().into_iter();
-        others.map(|member| describe(member.node)).collect()
+        self.members.others().into_iter().map(describe).collect()
+    }
+
+    fn interpret_absence(&self, id: &VolumeName, member: &MemberInfo) -> AbsenceMeaning {
+        let Some(peers) = self.members.peers() else {
+            return AbsenceMeaning::MayBeJoining;
+        };
+        let gossiped = || peers.state_value(member.node, VERSION_KEY);
+        let version = member.version.clone().or_else(gossiped);
+        let admits_joining =
+            version.is_some_and(|version| !RELEASES_WITHOUT_MARKS.contains(&version.as_str()));
+        let is_founder = member.node == peers.cell();
+        if self.volumes.was_just_created(id) {
+            AbsenceMeaning::Empty
+        } else if !admits_joining && !is_founder {
+            AbsenceMeaning::MayBeJoining
+        } else if self.roles.volume_hosts(id).is_some() {
+            AbsenceMeaning::MayBeElsewhere
+        } else {
+            AbsenceMeaning::Empty
+        }
     }
 
     async fn judge_all(self: &Arc<Self>) {
@@ -256,12 +297,12 @@ impl ReceiptService {
         let members = self.gather_members(&options.volume, None);
         let is_seeking = self.members.may_be_in_larger_cell()
             || options.secret.is_some() && options.reach.discovers && members.is_empty();
-        // Nodes that have begun to write are a cell of their own, and must not depend on a host that never comes.
+        // Several nodes that have begun to write are a cell of their own, and must not depend on a host that never comes.
         let volumes = self.volumes.all();
         let is_unused = volumes.iter().all(|volume| volume.view().heads.is_empty());
 
         let awaited = &self.volumes.awaited;
-        match judge_list(&members, is_seeking && is_unused) {
+        match judge_list(&members, is_seeking && (is_unused || members.is_empty())) {
             ListVerdict::Wait => awaited.set_suspended(false),
             ListVerdict::ServeForNow => awaited.set_suspended(true),
             // Clients have used these volumes already, and need not wait for a member that has gone since.
@@ -274,15 +315,9 @@ impl ReceiptService {
     /// Blocking.
     fn judge_volume(&self, volume: &Volume) -> CommandResult<()> {
         let id = volume.name();
-        let answers = self.answers_about(id);
-        let is_foreign = |author: NodeId| {
-            let answer = answers.get(&author);
-            author != self.members.id() && answer.is_none_or(|answer| !answer.version.is_awaited())
-        };
         let evidence = ReceiptEvidence {
             members: self.gather_members(id, Some(volume)),
             lacks_announced_head: self.replication.lacks_announced_head(volume),
-            has_foreign_head: volume.view().heads.iter().any(|head| is_foreign(head.node)),
         };
         if !has_received(&evidence) {
             return Ok(());

@@ -131,7 +131,7 @@ impl PurgeService {
         self: &Arc<Self>,
         request: PurgeCommand,
     ) -> CommandResult<PurgeReport> {
-        let volume = self.volumes.require(request.volume.clone())?;
+        let volume = self.volumes.require_received(request.volume.clone())?;
         let mut report = PurgeReport {
             volume: volume.name().to_string(),
             dry_run: request.dry_run,
@@ -142,7 +142,6 @@ impl PurgeService {
             return Ok(report);
         };
         self.members.require_administrator()?;
-        self.volumes.require_received(Some(volume.name().clone()))?;
         cellfs_base::git_program::require_git()?;
         if request.accept {
             let accepted = self

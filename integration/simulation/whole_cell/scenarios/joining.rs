@@ -103,6 +103,12 @@ fn the_commits_of_another_joining_node_prove_nothing() {
         wait_for("the small commit", || cell.folder(3).exists("own"));
         assert_withheld(cell, 3);
 
+        // After a restart, the node no longer knows who the author of that commit is.
+        cell.kill(2);
+        cell.kill(3);
+        cell.try_start(3, SLOW).expect("a start");
+        assert_withheld(cell, 3);
+
         play(cell, "start n1");
         wait_until_served(cell, 3);
     });
@@ -119,6 +125,22 @@ fn a_node_serves_what_it_has_once_the_only_other_member_is_forgotten() {
         });
         command(cell, 2, "node forget n1 --force");
         assert!(ask(cell, 2, "GET", "/v1/files/cell/").contains("HTTP 200"));
+    });
+}
+
+#[test]
+fn a_writer_that_gives_up_its_join_can_export_its_own_files() {
+    simulate_without_ledger(2, |cell| {
+        fill_cell(cell);
+        join_as(cell, 2, "writer", SLOW);
+        write_file(cell, 2, "own", b"written during the join");
+        play(cell, "stop n1");
+        command(cell, 2, "node leave --force");
+        wait_for("the end of the node", || !cell.is_running(2));
+
+        let target = cell.scratch();
+        command(cell, 2, &format!("volume export {}", target.display()));
+        assert!(target.join("own").exists());
     });
 }
 

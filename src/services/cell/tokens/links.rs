@@ -148,7 +148,7 @@ impl TokenService {
         let base = self.base_url(command.host.as_deref())?;
         let reach = self.judge_reach(command.host.as_deref())?;
         let PathRequest { volume, path } = command.target;
-        let volume = self.volumes.require(volume)?.name().clone();
+        let volume = self.volumes.require_received(volume)?.name().clone();
         let (is_directory, finding) = {
             let volume = volume.clone();
             let path = path.clone();

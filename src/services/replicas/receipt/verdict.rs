@@ -30,6 +30,8 @@ pub(super) struct MemberEvidence {
     pub(super) is_connected: bool,
     /// Whether the member is to store the volume.
     pub(super) is_host: bool,
+    /// Whether this node's view has a head of the member.
+    pub(super) has_head_here: bool,
 }
 
 impl MemberEvidence {
@@ -52,8 +54,6 @@ pub(super) struct ReceiptEvidence {
     pub(super) members: Vec<MemberEvidence>,
     /// Whether a head was announced that this node lacks.
     pub(super) lacks_announced_head: bool,
-    /// Whether the view has a head of another node, which has not said that it awaits the volume.
-    pub(super) has_foreign_head: bool,
 }
 
 /// Returns whether the node may show the volume to clients.
@@ -64,19 +64,26 @@ pub(super) fn has_received(evidence: &ReceiptEvidence) -> bool {
         return true;
     }
 
-    // The fetch has ended, and no member that could confirm it is in reach any more.
+    // No member in reach can name newer heads. A head that is here then suffices, unless its author may be a joining node
+    // while an absent host knows more.
     let may_confirm = |member: &MemberEvidence| {
         member.is_connected && !member.awaits() && member.word != Some(MemberWord::CannotTell)
     };
-    if evidence.has_foreign_head && !members.iter().any(may_confirm) {
+    let hosts = || members.iter().filter(|member| member.is_host);
+    let is_accounted_for = |host: &MemberEvidence| host.has_head_here || host.adds_nothing();
+    let proves_receipt = |member: &MemberEvidence| match member.word {
+        Some(MemberWord::HasCommits { .. }) => member.has_head_here,
+        None => member.has_head_here && hosts().all(is_accounted_for),
+        Some(_) => false,
+    };
+    if !members.iter().any(may_confirm) && members.iter().any(proves_receipt) {
         return true;
     }
 
     if evidence.lacks_announced_head || has_said(MemberWord::HasCommits { are_here: false }) {
         return false;
     }
-    let mut hosts = members.iter().filter(|member| member.is_host);
-    has_said(MemberWord::HasNone) || hosts.all(MemberEvidence::adds_nothing)
+    has_said(MemberWord::HasNone) || hosts().all(MemberEvidence::adds_nothing)
 }
 
 /// What a node may do about the list of volumes.
@@ -93,7 +100,7 @@ pub(super) enum ListVerdict {
 
 /// Judges the list of volumes. Each answer implies that the member's settings have arrived.
 ///
-/// `may_meet_older_cell` says that the node has admitted itself with a secret, has no commit, and is still seeking a host.
+/// `may_meet_older_cell` says that the node has admitted itself with a secret, and may yet find a host that knows more.
 pub(super) fn judge_list(members: &[MemberEvidence], may_meet_older_cell: bool) -> ListVerdict {
     let knows_list = |member: &MemberEvidence| member.word.is_some() && !member.awaits();
     if members.iter().any(knows_list) {
@@ -121,6 +128,7 @@ mod tests {
             word,
             is_connected: true,
             is_host: word != Some(CannotTell),
+            has_head_here: false,
         }
     }
 
@@ -169,18 +177,23 @@ mod tests {
     }
 
     #[test]
-    fn an_admitted_head_suffices_only_if_nobody_can_be_asked() {
-        for (member, expected) in [
-            (away(None), true),
-            (away(ON_THE_WAY), true),
-            (connected(None), false),
-            (connected(ON_THE_WAY), false),
+    fn an_admitted_head_suffices_only_if_nobody_can_be_asked_or_knows_more() {
+        for (author, other, expected) in [
+            (away(None), None, true),
+            (away(None), Some(connected(JOINING)), true),
+            // The author may be a joining node.
+            (away(None), Some(away(None)), false),
+            (away(JOINING), Some(away(None)), false),
+            (away(ON_THE_WAY), Some(away(None)), true),
+            (connected(None), None, false),
+            (connected(ON_THE_WAY), None, false),
         ] {
-            let evidence = ReceiptEvidence {
-                has_foreign_head: true,
-                ..evidence_of(&[member])
+            let author = MemberEvidence {
+                has_head_here: true,
+                ..author
             };
-            assert_eq!(has_received(&evidence), expected, "{member:?}");
+            let members = Vec::from_iter([author].into_iter().chain(other));
+            assert_eq!(has_received(&evidence_of(&members)), expected, "{members:?}");
         }
     }
 
