@@ -168,3 +168,21 @@ fn a_link_with_a_password_opens_no_way_without_it_and_limits_guesses() {
         (200, "100".into())
     );
 }
+
+#[needs::fuse]
+#[test]
+fn a_password_that_is_hard_to_type_gets_a_warning() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    fs::create_dir(node.at("out")).expect("made");
+    for (password, is_warned) in [
+        ("blue lake\n", false),
+        ("blue\u{a0}lake\n", true),
+        ("blue lake \n", true),
+    ] {
+        let output = share_with_password(&node, &["out"], password);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{said}");
+        assert_eq!(said.contains("may be refused"), is_warned, "{said}");
+    }
+}

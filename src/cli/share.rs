@@ -4,10 +4,11 @@ use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::PathBuf;
 
 use cellfs_base::access::AccessGrant;
-use cellfs_base::readable::format_bytes;
+use cellfs_base::readable::{format_bytes, format_names};
 use cellfs_base::secret_text::SecretText;
 use cellfs_base::size;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::members::secret_lookalikes::list_lookalikes;
 use cellfs_services::tokens::commands::TokenSummary;
 use cellfs_services::tokens::links::{ShareCommand, SharedLink};
 use cellfs_services::tokens::passwords::PASSWORD_BYTES_MAX;
@@ -71,7 +72,19 @@ fn read_password() -> CommandResult<SecretText> {
         ))
     })?;
     let text = line.strip_prefix('\u{feff}').unwrap_or(&line);
-    Ok(SecretText(text.trim_end_matches(['\r', '\n']).to_owned()))
+    let password = text.trim_end_matches(['\r', '\n']);
+
+    let mut traps = list_lookalikes(password);
+    if password.trim_matches(' ') != password {
+        traps.push("a space at its start or end".to_owned());
+    }
+    if !traps.is_empty() {
+        let traps = format_names(&traps);
+        print_note(format!(
+            "Warning: the password has {traps}, so a guest who types it by hand may be refused."
+        ));
+    }
+    Ok(SecretText(password.to_owned()))
 }
 
 pub(super) fn run(args: &ShareArgs) -> CommandResult<()> {

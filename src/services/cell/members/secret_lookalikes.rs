@@ -38,7 +38,7 @@ fn name_character(character: char) -> Option<&'static str> {
 }
 
 /// Lists the kinds of such characters in a text, each once.
-fn list_lookalikes(text: &str) -> Vec<String> {
+pub fn list_lookalikes(text: &str) -> Vec<String> {
     let mut kinds = Vec::new();
     let mut found = Vec::new();
     for character in text.chars() {
