@@ -47,6 +47,8 @@ fn content_moves_to_the_second_disk_and_is_not_claimed_without_it() {
         (false, 0)
     );
     assert!(fs::read(node.at("after")).expect("fetched") == after);
+    let scrub = node.try_cli(&["node", "scrub"]);
+    assert!(String::from_utf8_lossy(&scrub.stderr).contains("large files were not checked"));
     assert!(!node.try_cli(&["node", "leave"]).status.success());
     let purge = node.try_cli(&["volume", "purge", "--volume", "cell", "before", "--yes"]);
     assert!(!purge.status.success() && node.at("before").exists());

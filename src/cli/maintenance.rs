@@ -4,6 +4,7 @@ use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::copies::commands::ScrubCommand;
 use cellfs_services::copies::reports::VolumeScrubReport;
+use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::retention::commands::GcCommand;
 use cellfs_services::retention::reports::VolumeGcReport;
 use cellfs_services::volumes::commands::ListVolumesCommand;
@@ -68,6 +69,13 @@ pub(super) fn scrub(args: &OutputArgs) -> CommandResult<()> {
     if let Some(why) = volumes.into_iter().find_map(|volume| volume.error) {
         return Err(CommandError::failed(format!(
             "a volume was not checked: {why}"
+        )));
+    }
+
+    let content_disk = args.call(&StatusCommand)?.content_disk;
+    if let Some(why) = content_disk.and_then(|disk| disk.describe_absence()) {
+        return Err(CommandError::failed(format!(
+            "large files were not checked: {why}"
         )));
     }
 
