@@ -101,7 +101,8 @@ pub(super) async fn serve_link(
     let is_browser = is_read && layout::accepts_html(sent.headers());
     // The way from the link to the directory of the pages. A proxy may have added a prefix.
     let upwards = "../".repeat(address.matches('/').count() + 1);
-    let refuse = |error: &PageError| layout::invite_retry(http::text(error.status, error.to_text()));
+    let refuse =
+        |error: &PageError| layout::invite_retry(http::text(error.status, error.to_text()));
     let mut request = match admit(gateway, secret, sent.headers(), FormFields::default()) {
         Ok(request) => request,
         // Only below that directory does a page find its style sheet.

@@ -289,6 +289,10 @@ impl VolumeService {
                 let _it_may_not_exist = std::fs::remove_dir_all(&dir);
             }
         })?;
+        if !is_new && self.has_lost_all_commits(&v) {
+            // A later attempt must not find this thread still writing the journal.
+            self.awaited.mark(name).inspect_err(|_| drop(v.stop()))?;
+        }
         write_lock(&self.state.volumes).insert(name.clone(), v.clone());
         wiring.announce(name);
         self.awaited.note_opening();

@@ -249,7 +249,9 @@ impl ReceiptService {
                 None => AbsenceMeaning::Empty,
             };
             MemberEvidence {
-                word: answers.get(&node).map(|answer| answer.to_word(volume, absence)),
+                word: answers
+                    .get(&node)
+                    .map(|answer| answer.to_word(volume, absence)),
                 is_connected: connected.contains(&node),
                 is_host: self.roles.hosts_volume(node, id),
                 has_head_here: heads.iter().flatten().any(|head| head.node == node),

@@ -136,7 +136,7 @@ fn a_writer_that_gives_up_its_join_can_export_its_own_files() {
         write_file(cell, 2, "own", b"written during the join");
         play(cell, "stop n1");
         command(cell, 2, "node leave --force");
-        wait_for("the end of the node", || !cell.is_running(2));
+        cell.kill(2);
 
         let target = cell.scratch();
         command(cell, 2, &format!("volume export {}", target.display()));
@@ -144,17 +144,29 @@ fn a_writer_that_gives_up_its_join_can_export_its_own_files() {
     });
 }
 
+/// Removes directories of a member's volume while the only other member is off.
+fn check_loss(cell: &mut Cell, lost: &[&str]) {
+    fill_cell(cell);
+    play(cell, "join n2 share; stop n2; stop n1");
+    for dir in lost {
+        fs::remove_dir_all(cell.state(2).join(dir)).expect("removed");
+    }
+    cell.try_start(2, &[]).expect("a start");
+    assert_withheld(cell, 2);
+
+    play(cell, "start n1");
+    wait_until_served(cell, 2);
+}
+
 #[test]
 fn a_volume_that_was_moved_away_is_awaited_again() {
-    simulate_without_ledger(2, |cell| {
-        fill_cell(cell);
-        play(cell, "join n2 share; stop n2; stop n1");
-        fs::remove_dir_all(cell.state(2).join("volumes/cell")).expect("removed");
-        cell.try_start(2, &[]).expect("a start");
-        assert_withheld(cell, 2);
+    simulate_without_ledger(2, |cell| check_loss(cell, &["volumes/cell"]));
+}
 
-        play(cell, "start n1");
-        wait_until_served(cell, 2);
+#[test]
+fn a_volume_that_has_lost_its_journal_and_its_repository_is_awaited_again() {
+    simulate_without_ledger(2, |cell| {
+        check_loss(cell, &["volumes/cell/journal", "volumes/cell/git"]);
     });
 }
 

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cellfs_base::damage_notes::DamageNotes;
 use cellfs_base::id::VolumeName;
 use cellfs_base::io_error::if_present;
 use cellfs_base::known_folders::KnownFolders;
@@ -187,7 +188,7 @@ impl AwaitedVolumes {
         Ok(())
     }
 
-    /// Marks a volume whose directory is about to be created. Blocking.
+    /// Marks a volume that is about to be opened without its history. Blocking.
     pub(super) fn mark(&self, id: &VolumeName) -> io::Result<()> {
         AwaitedMarks(&self.state_dir).add(id.as_str())?;
         self.update(|state| _ = state.volumes.insert(id.clone()));
@@ -284,6 +285,16 @@ impl VolumeService {
             || self.is_created(id)
             || self.has_gossiped_heads(id)
             || folders.is_ok_and(|folders| folders.iter().any(|folder| folder.volume == *id))
+    }
+
+    /// Returns whether a volume is empty after a loss of its files, so that only other members know what it has. Blocking.
+    pub(super) fn has_lost_all_commits(&self, volume: &Volume) -> bool {
+        if !volume.view().heads.is_empty() || self.members.others().is_empty() {
+            return false;
+        }
+        let prefix = format!("{}/", volume.dir().display());
+        let notes = DamageNotes::in_dir(&self.options.state).list_warnings();
+        notes.iter().any(|note| note.starts_with(&prefix))
     }
 
     fn has_gossiped_heads(&self, id: &VolumeName) -> bool {

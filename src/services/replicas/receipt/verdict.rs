@@ -193,7 +193,11 @@ mod tests {
                 ..author
             };
             let members = Vec::from_iter([author].into_iter().chain(other));
-            assert_eq!(has_received(&evidence_of(&members)), expected, "{members:?}");
+            assert_eq!(
+                has_received(&evidence_of(&members)),
+                expected,
+                "{members:?}"
+            );
         }
     }
 
