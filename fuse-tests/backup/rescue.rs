@@ -132,6 +132,16 @@ fn a_rescued_cell_names_each_former_rule_with_a_command_that_works() {
         assert!(is_named, "no {command:?} in {missing:#?}");
     }
     assert_eq!(missing.len(), commands.len(), "{missing:#?}");
+    for line in &missing {
+        let flags = ["--voters first", "--nodes first", "--node first"];
+        let names_first = flags.iter().any(|flag| line.contains(flag));
+        assert_eq!(line.contains("let first join"), names_first, "{line}");
+        assert_eq!(
+            line.contains("another machine"),
+            line.contains("--join"),
+            "{line}"
+        );
+    }
 
     // The warnings outlast a restart, and each ends with its command.
     let rescued = rescued.kill().start();
@@ -139,6 +149,8 @@ fn a_rescued_cell_names_each_former_rule_with_a_command_that_works() {
     let setup = lab.node("first");
     fs::remove_dir_all(&setup.state).expect("removed");
     let _first = setup.join(&invite(&rescued, "admin")).start();
+    let describe = || list_missing_rules(&rescued).join("\n");
+    wait_until(SOON, || !describe().contains("let first join"), describe);
     for line in missing.iter().filter(|line| !line.contains("cellfs serve")) {
         run_line(&rescued, line.split_once(": cellfs ").expect("a command").1);
     }

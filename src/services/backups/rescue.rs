@@ -193,8 +193,10 @@ impl RescueService {
             return Vec::new();
         }
 
+        let members = self.members.current().into_iter();
+        let present = Vec::from_iter(members.map(|member| member.name));
         let named = missing.iter().take(NAMED_RULES_MAX);
-        let mut lines = Vec::from_iter(named.map(CellRule::describe_absence));
+        let mut lines = Vec::from_iter(named.map(|rule| rule.describe_absence(&present)));
         if let more @ 1.. = missing.len() - lines.len() {
             let list = state.join("volumes.txt");
             lines.push(format!(

@@ -36,6 +36,8 @@ pub(super) struct CellRule {
     /// What the rule is about, such as `the quota of volume photos`. A later rule with this subject takes its place.
     pub(super) subject: String,
     pub(super) command: String,
+    /// The members that the command names. It fails in a cell without them.
+    members: Vec<String>,
 }
 
 impl CellRule {
@@ -43,7 +45,12 @@ impl CellRule {
         Self {
             subject: subject.into(),
             command: command.into(),
+            members: Vec::new(),
         }
+    }
+
+    fn with_members(self, members: Vec<String>) -> Self {
+        Self { members, ..self }
     }
 
     /// `flags` are the further flags of the command, each behind a space.
@@ -85,10 +92,20 @@ impl CellRule {
         kinds.into_iter().map(describe).collect()
     }
 
-    /// Says that the rule is missing.
-    pub(super) fn describe_absence(&self) -> String {
+    /// Says that the rule is missing, and what its command needs in a cell whose members have the names `present`.
+    pub(super) fn describe_absence(&self, present: &[String]) -> String {
+        let mut absent = self.members.clone();
+        absent.retain(|name| !present.contains(name));
+        let condition = if absent.is_empty() {
+            String::new()
+        } else {
+            format!(
+                "; first let {} join this cell, or use the names from `cellfs node list` instead",
+                absent.join(" and ")
+            )
+        };
         format!(
-            "not restored from the backup: {}; to set it again: {}",
+            "not restored from the backup: {}{condition}; to set it again: {}",
             self.subject, self.command
         )
     }
@@ -234,9 +251,9 @@ impl RuleFinder {
                 format!("cellfs order {path} --volume {volume}"),
             ));
         }
-        let voters = Vec::from_iter(status.voters.iter().map(|voter| voter.name.as_str()));
+        let voters = Vec::from_iter(status.voters.iter().map(|voter| voter.name.clone()));
         let command = format!("cellfs order --voters {}", quote(&voters.join(",")));
-        rules.push(CellRule::new("the choice of voters", command));
+        rules.push(CellRule::new("the choice of voters", command).with_members(voters));
         rules
     }
 
@@ -278,12 +295,17 @@ impl RuleFinder {
                 continue;
             };
             let name = self.volumes.name_of(&id);
-            let nodes = quote(&hosts.list_selection(&self.members.names()).join(","));
+            let mut selection = hosts.list_selection(&self.members.names());
+            let nodes = quote(&selection.join(","));
+            selection.retain(|host| !host.starts_with("tag:"));
             let private = if hosts.private { " --private" } else { "" };
-            rules.push(CellRule::new(
-                format!("the restriction of volume {name} to some nodes"),
-                format!("cellfs volume create {name} --nodes {nodes}{private}"),
-            ));
+            rules.push(
+                CellRule::new(
+                    format!("the restriction of volume {name} to some nodes"),
+                    format!("cellfs volume create {name} --nodes {nodes}{private}"),
+                )
+                .with_members(selection),
+            );
         }
         rules
     }
@@ -319,6 +341,7 @@ impl RuleFinder {
                         format!("the {field} of node {node}"),
                         format!("cellfs copies layout --node {node} --{field} {value}"),
                     )
+                    .with_members(vec![member.name.clone()])
                 }));
             }
         }
@@ -336,7 +359,8 @@ impl RuleFinder {
         let own = self.options.backups.map(|period| period.as_secs());
         let period = duration_argument(own.or_else(find_gossiped)?);
         let command = format!("cellfs serve --backups {period} --join TICKET");
-        Some(CellRule::new("a node that keeps backups", command))
+        let subject = "a node that keeps backups, which you start on another machine with a ticket from `cellfs invite`";
+        Some(CellRule::new(subject, command))
     }
 
     fn list_mirrors(&self) -> Vec<CellRule> {
