@@ -134,8 +134,8 @@ fn plan_lists_other_paths_in_branches_and_in_the_history() {
 fn whole_path_loses_the_versions_of_a_returning_node_and_lists_them() {
     let cell = cell_with_key();
     cell.write(1, "key", Some("edited\n"));
-    cell.write(1, "temporary", Some("saved\n"));
-    rename(&cell, 1, "temporary", "key");
+    cell.write(1, "key.tmp", Some("saved\n"));
+    rename(&cell, 1, "key.tmp", "key");
     purge(&cell, 0, "key", None);
     cell.write(0, "key", Some("replacement\n"));
     reunite(&cell);
@@ -145,7 +145,7 @@ fn whole_path_loses_the_versions_of_a_returning_node_and_lists_them() {
         [SECRET, "edited\n", "saved\n"].map(|text| copies(&cell, text)),
         [0; 3]
     );
-    assert_eq!(named(&cell), ["", "key temporary"]);
+    assert_eq!(named(&cell), ["", "key key.tmp"]);
 }
 
 #[test]
@@ -353,4 +353,60 @@ fn new_document_goes_if_a_concurrent_purge_has_listed_it() {
     prune(&cell);
     assert_eq!(copies(&cell, SECRET), 0);
     assert_eq!(named(&cell), ["", ""]);
+}
+
+#[test]
+fn only_the_logs_of_a_listed_database_go_with_it() {
+    let cell = cell_with_key();
+    cell.write(0, "d/travel", Some("plans\n"));
+    cell.write(0, "d/db", Some("SQLite format 3\0"));
+    cell.spread(0);
+    purge(&cell, 0, "d", None);
+    let diaries = [("d/db-journal", "notes\n"), ("d/travel-journal", "diary\n")];
+    for (path, text) in diaries {
+        cell.write(1, path, Some(text));
+    }
+    cell.write(1, "d/db-wal", Some("rows\0"));
+    reunite(&cell);
+    let mut files = cell.folder_files(0);
+    files.retain(|path, _| path.starts_with("d/"));
+    assert_eq!(files, texts(&diaries));
+    assert_eq!(copies(&cell, "rows\0"), 0);
+    assert_eq!(named(&cell), ["d/db-journal d/travel-journal", "d/db-wal"]);
+}
+
+#[test]
+fn file_that_is_created_again_within_one_commit_stays_unless_it_resembles_the_listed_one() {
+    for (text, stays) in [("unrelated\n", true), ("port=2\nhunter2\n", false)] {
+        let cell = cell_with_key();
+        purge(&cell, 0, "key", None);
+        let folder = cell.folder(1);
+        folder.unlink(ROOT_INO, b"key").expect("removed");
+        cell.write(1, "key", Some(text));
+        reunite(&cell);
+        let current = cell.folder_files(0).remove("key");
+        assert_eq!(current.as_deref(), stays.then_some(text));
+        assert_eq!(copies(&cell, text), if stays { 2 } else { 0 });
+        assert_eq!(copies(&cell, SECRET), 0);
+        assert_eq!(named(&cell), if stays { ["key", ""] } else { ["", "key"] });
+    }
+}
+
+#[test]
+fn document_that_is_moved_over_a_listed_file_stays() {
+    for (names, holder) in [
+        (&["essay", "key"][..], "key"),
+        (&["essay", "key.tmp", "key"], "essay"),
+    ] {
+        let cell = cell_with_key();
+        purge(&cell, 0, "key", None);
+        cell.write(1, "essay", Some("essay\n"));
+        for pair in names.windows(2) {
+            rename(&cell, 1, pair[0], pair[1]);
+        }
+        reunite(&cell);
+        assert_eq!(cell.folder_files(0).contains_key("key"), holder == "key");
+        assert_eq!([SECRET, "essay\n"].map(|text| copies(&cell, text)), [0, 2]);
+        assert_eq!(named(&cell)[0], holder);
+    }
 }

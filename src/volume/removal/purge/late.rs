@@ -17,7 +17,7 @@ use cellfs_storage::chunk::pointer::parse_pointer;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 
 use super::listed_files::{ListedFiles, TracedHistory};
-use super::places::{PlacedBlob, added_by, find_other_names, is_within};
+use super::places::{PlacedBlob, added_by, find_other_names, is_temporary, is_within};
 use super::targets::{PurgeTargets, WholePath};
 use super::{ActivePurge, content_hash, has_content, records_with};
 use crate::VolumeResult;
@@ -222,8 +222,14 @@ impl HistoryRemover {
             known: self.trace_blobs(view, commits.list_known(view)?, &listed)?,
             cut: self.trace_blobs(view, commits.cut, &wanted)?,
             late: self.trace_blobs(view, commits.late, &wanted)?,
+            placed: self.list_placed_files(view, &informed, &wanted)?,
         };
-        Ok(Some(ListedFiles::follow(target, listed, &trace)))
+        // Content that cannot be read connects nothing with a listed file, so the purge is held.
+        let read = |blob: Oid| {
+            let bytes = view.stage.get(&blob, ObjectKind::Blob).ok()?;
+            Some(bytes.as_slice().to_vec())
+        };
+        Ok(Some(ListedFiles::follow(target, listed, &trace, &read)))
     }
 
     /// Returns the versions that new purges of release 0.1.0 would take from other paths of `view`. Release 0.1.0 lists
@@ -249,7 +255,7 @@ impl HistoryRemover {
             let search = PurgeSearch::new(self, view, &[])?;
             let commits = self.trace_blobs(view, search.commit_ids(), &wanted)?;
             // Release 0.1.0 does list a file's content under the file's earlier names.
-            let names = find_other_names(&commits, |(path, _)| is_target(path));
+            let names = find_other_names(&commits, |(path, _)| is_target(path), |_| true);
             let names: BTreeSet<_> = names.into_iter().map(|(path, _)| path).collect();
             for (path, blob) in added_by(&commits) {
                 if !is_target(&path) && !names.contains(&path) {
@@ -373,10 +379,16 @@ impl LateExamination<'_> {
         add(added_by(&known), |places| &mut places.known);
         add(added_by(&cut), |places| &mut places.cut);
         add(late, |places| &mut places.late);
+        // A late file with an ordinary name is a document of its own, even if it was moved to the purged path.
+        let hidden = added_by(&cut);
+        let may_be_source = |place: &PlacedBlob| is_temporary(&place.0) || hidden.contains(place);
         commits.extend(cut);
         let in_refs = remover.places_in_refs(view, wanted)?;
-        let mut names =
-            find_other_names(&commits, |(path, blob)| self.targets.contains(path, *blob));
+        let mut names = find_other_names(
+            &commits,
+            |(path, blob)| self.targets.contains(path, *blob),
+            may_be_source,
+        );
         names.retain(|place| !in_refs.contains_key(place));
         add(names, |places| &mut places.other_names);
         Ok(places)

@@ -6,14 +6,18 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use cellfs_base::id::Oid;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_model::record::commit::{self, has_seen, join_seen};
 use cellfs_model::record::git_tree::{self, GITLINK};
-use cellfs_model::record::{RecordResult, conflict, git_commit};
+use cellfs_model::record::model::Record;
+use cellfs_model::record::{RecordResult, conflict, git_commit, trie};
 use cellfs_storage::git::objects::ObjectStore;
 
 use crate::VolumeResult;
-use crate::history::view::View;
-use crate::removal::HistoryRemover;
-use crate::removal::select::logs_of;
+use crate::history::view::{HeadInfo, View};
+use crate::inodes::save_names::is_unfinished_name;
+use crate::removal::kept::{contents_of, walk_records};
+use crate::removal::select::{logs_of, path_of};
+use crate::removal::{HistoryRemover, git_blob};
 
 /// A pushed commit can repeat a directory so often that the commit has more paths than memory holds.
 const DIRECTORY_REPEATS_MAX: u32 = 10_000;
@@ -36,6 +40,12 @@ pub(in crate::removal) fn is_within(path: &VolumePath, target: &VolumePath) -> b
     path.starts_with(target)
         || logs_of(target).contains(path)
         || conflict::strip_marks(path).starts_with(target)
+}
+
+/// Returns whether a path has a name that programs give to a file which they rename when it is complete.
+pub(super) fn is_temporary(path: &VolumePath) -> bool {
+    let name = path.names().pop();
+    name.is_some_and(|name| is_unfinished_name(name.as_bytes()))
 }
 
 /// Compares two trees. Without `old`, every wanted blob of `new` counts as added.
@@ -93,10 +103,11 @@ pub(super) fn added_by(commits: &[BlobChanges]) -> BTreeSet<PlacedBlob> {
 
 /// Returns the places outside a purged path that are only other names of the purged files. There are two cases: a file
 /// that was renamed to the path, like an editor's temporary file, and a file that was renamed from the path and then
-/// deleted, like an editor's backup.
+/// deleted, like an editor's backup. The first case applies only to the places that `may_be_source` accepts.
 pub(super) fn find_other_names(
     commits: &[BlobChanges],
     is_purged: impl Fn(&PlacedBlob) -> bool,
+    may_be_source: impl Fn(&PlacedBlob) -> bool,
 ) -> BTreeSet<PlacedBlob> {
     let deleted: HashSet<&PlacedBlob> = commits.iter().flat_map(|commit| &commit.deleted).collect();
     let mut names = BTreeSet::new();
@@ -114,7 +125,7 @@ pub(super) fn find_other_names(
             let sources = commit
                 .deleted
                 .iter()
-                .filter(|(_, blob)| arrived.contains(blob));
+                .filter(|place| arrived.contains(&place.1) && may_be_source(place));
             let backups = commit.added.iter();
             let backups = backups
                 .filter(|(_, blob)| left.contains(blob))
@@ -154,6 +165,47 @@ impl HistoryRemover {
             }
         }
         Ok(all)
+    }
+
+    /// Returns the wanted blobs with which files were created or moved, in the commits that the `informed` heads have
+    /// not seen. Only the records show that, because a tree has no sign of a file that was removed and created again.
+    pub(super) fn list_placed_files(
+        &self,
+        view: &View,
+        informed: &[HeadInfo],
+        wanted: &HashSet<Oid>,
+    ) -> VolumeResult<Vec<PlacedBlob>> {
+        let objs = &*view.stage;
+        let src = self.store.source(view);
+        let seen = join_seen(informed.iter().map(|head| head.seen.as_slice()));
+        let walk = walk_records(objs, view.head_ids(), |late| {
+            has_seen(&seen, late.stamp.dot())
+        })?;
+        let empty = trie::empty::<Record>(src)?;
+        let mut places = Vec::new();
+        for late in &walk.passed {
+            let parent = late.frontier.first().map(|id| commit::state_of(objs, id));
+            let before = parent.transpose()?.map_or(empty, |parent| parent.ids);
+            src.visit_changed([before, late.state.ids], |_, _, record| {
+                let Some(record) = record else { return Ok(()) };
+                let mut locations = record.location.iter();
+                if !locations.any(|location| location.stamp.dot() == late.stamp.dot()) {
+                    return Ok(());
+                }
+                for (kind, blob) in contents_of(record) {
+                    let blob = git_blob(objs, kind, blob)?;
+                    if !wanted.contains(&blob) {
+                        continue;
+                    }
+                    for entry in late.state.name_entries(src, record)? {
+                        let dir = path_of(src, &late.state, entry.parent)?;
+                        places.push((dir.join(&entry.name), blob));
+                    }
+                }
+                Ok(())
+            })?;
+        }
+        Ok(places)
     }
 
     /// Returns the places that the branches and tags have now, each with one such ref. Leaves out
@@ -202,17 +254,23 @@ mod tests {
             changes
         };
         let commits: Vec<_> = commits.iter().map(parse).collect();
-        let names = find_other_names(&commits, |place| is_within(&place.0, &path("key")));
+        let names = find_other_names(
+            &commits,
+            |place| is_within(&place.0, &path("key")),
+            |place| is_temporary(&place.0),
+        );
         names.iter().map(|name| name.0.to_string()).collect()
     }
 
     #[test]
     fn temporary_files_are_other_names_but_copies_are_not() {
-        assert_eq!(other_names(&["+a", "-a +b", "-b +key"]), ["a", "b"]);
+        let renames = ["+essay", "-essay +a.tmp", "-a.tmp +b.tmp", "-b.tmp +key"];
+        assert_eq!(other_names(&renames), ["a.tmp", "b.tmp"]);
         assert_eq!(other_names(&["+key", "~key +key~", "-key~"]), ["key~"]);
         for other_file in [
             &["+copy", "+key"][..],
             &["+copy", "~copy +key"],
+            &["+essay", "-essay +key"],
             &["+copy", "+key", "-copy"],
             &["+key", "+copy", "-copy"],
             &["+key", "-key +moved"],
