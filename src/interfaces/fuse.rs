@@ -732,10 +732,11 @@ impl Filesystem for FuseAdapter {
         let from = ino_in.0;
         let to = ino_out.0;
         let ends_ids = req.uid() != 0;
-        let mut inodes = [to, from].into_iter();
-        let waits = inodes.find(|ino| self.fs.may_need_fetch(*ino));
+        let waits = self.fs.may_need_fetch(to)
+            || self.fs.may_need_fetch(from)
+            || self.fs.copy_needs_check(from);
         let thread = RequestingThread::interruptible(req.pid());
-        self.run_change(thread, to, waits, move |this, admitted| {
+        self.run_under_lease(thread, to, waits, move |this, admitted| {
             let allowed = admitted.and_then(|()| this.end_privileges(to, ends_ids));
             match allowed.and_then(|()| {
                 this.fs

@@ -54,6 +54,17 @@ impl FuseAdapter {
         answer: impl FnOnce(&Self, FsResult<()>) + Send + 'static,
     ) {
         let may_fetch = fetched.is_some_and(|ino| self.fs.may_need_fetch(ino));
+        self.run_under_lease(thread, ino, may_fetch, answer);
+    }
+
+    /// Like [`Self::run_change`], for a caller that knows whether the request may wait for content.
+    pub(super) fn run_under_lease(
+        &self,
+        thread: RequestingThread,
+        ino: u64,
+        may_fetch: bool,
+        answer: impl FnOnce(&Self, FsResult<()>) + Send + 'static,
+    ) {
         match self.fs.lease_of(ino) {
             Err(error) => answer(self, Err(error)),
             Ok(None) if may_fetch => self.defer(&self.shared.waiters, thread, answer),

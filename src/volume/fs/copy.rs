@@ -35,9 +35,19 @@ impl VolumeFs {
         if self.is_local(from) || self.is_local(to) {
             return Err(VolumeError::CrossesLocalBorder);
         }
-        let by_reference = || self.copy_by_reference(from, at, to, to_at, len);
-        if let Some(n) = self.volume.limits().with_room(by_reference)? {
-            return Ok(n);
+        if let Some((head, size)) = self.find_copy_source(from)
+            && at == to_at
+            && from != to
+        {
+            // Only the first request of a copy of the whole file begins to share chunks.
+            if at == 0 && len >= size {
+                self.check_inode_writable(to)?;
+                self.volume.large_files().check_for_copy(&head)?;
+            }
+            let by_reference = || self.copy_by_reference(from, head, to, at, len);
+            if let Some(n) = self.volume.limits().with_room(by_reference)? {
+                return Ok(n);
+            }
         }
 
         let len = len.min(REQUEST_MAX);
@@ -62,27 +72,37 @@ impl VolumeFs {
         Ok(u32::try_from(done).unwrap_or(u32::MAX))
     }
 
+    /// Returns whether a copy from a file must verify stored content, which takes long and may wait for other nodes.
+    #[must_use]
+    pub fn copy_needs_check(&self, from: InodeNumber) -> bool {
+        let large = self.volume.large_files();
+        self.find_copy_source(from)
+            .is_some_and(|(head, _)| large.needs_check_for_copy(&head).unwrap_or(false))
+    }
+
+    fn find_copy_source(&self, from: InodeNumber) -> Option<(Oid, u64)> {
+        let table = self.volume.lock();
+        committed_manifest(&table, table.inodes.get(&from)?)
+    }
+
     /// Copies a whole committed large file into an empty file by sharing the manifest. If the
     /// reported count is short, the follow-up requests find the content already in place. Returns
-    /// `None` if the shortcut does not apply.
+    /// `None` if the shortcut does not apply, or if the source no longer has the manifest `checked`.
     fn copy_by_reference(
         &self,
         from: InodeNumber,
-        at: u64,
+        checked: Oid,
         to: InodeNumber,
-        to_at: u64,
+        at: u64,
         len: u64,
     ) -> FsResult<Option<u32>> {
-        if at != to_at || from == to {
-            return Ok(None);
-        }
         self.check_inode_writable(to)?;
         let mut table = self.lock_as_sole_writer(|_| Ok(vec![to]))?;
         table.detect_writes(from);
         let source = table.inodes.get(&from);
         let source = source.and_then(|inode| committed_manifest(&table, inode));
         let i = table.inode(to)?;
-        let Some((blob, size)) = source else {
+        let Some((blob, size)) = source.filter(|(head, _)| *head == checked) else {
             return Ok(None);
         };
         let already_copied = matches!(&i.data, InodeContent::Blob { id, .. } if *id == blob);

@@ -1,11 +1,14 @@
 //! Tells how much of a large file this node has. Threads: any that may block.
 
 use cellfs_base::id::Oid;
+use cellfs_base::interrupt;
 use cellfs_base::sync::lock;
 use cellfs_storage::chunk::manifest::PositionedChunk;
+use cellfs_storage::chunk::store::ChunkSalvager;
 
 use super::LargeFiles;
 use crate::VolumeResult;
+use crate::error::VolumeError;
 
 impl LargeFiles {
     /// Returns the first `limit` chunks of a large file that are missing locally.
@@ -44,6 +47,38 @@ impl LargeFiles {
             }
         }
         Ok(true)
+    }
+
+    /// Returns whether this node has had all of a large file, and is known to lack a part now.
+    #[must_use]
+    pub fn is_damaged(&self, head: &Oid) -> bool {
+        self.is_retained(head) && matches!(self.is_complete(head), Ok(false))
+    }
+
+    /// Returns whether a copy that shares the chunks of a large file must verify them first. Content that this node
+    /// has only in part, and does not retain, is the business of its holders.
+    pub(crate) fn needs_check_for_copy(&self, head: &Oid) -> VolumeResult<bool> {
+        if lock(&self.provisional).contains_key(head) || self.is_verified(head)? {
+            return Ok(false);
+        }
+        Ok(self.is_retained(head) || self.is_complete(head)?)
+    }
+
+    /// Verifies and repairs the chunks that a copy is about to share, as a read would. May block on the network.
+    pub(crate) fn check_for_copy(&self, head: &Oid) -> VolumeResult<()> {
+        if !self.needs_check_for_copy(head)? {
+            return Ok(());
+        }
+        for place in self.chunks_from(&self.manifest_head(head)?, 0) {
+            let place = place?;
+            if interrupt::is_requested() {
+                return Err(VolumeError::Interrupted);
+            }
+            if !ChunkSalvager::is_hole(&place.chunk) {
+                self.retry_with_fetch(|| self.read_large(head, place.at, place.chunk.len))?;
+            }
+        }
+        Ok(())
     }
 
     /// Flushes the chunk store, unless the chunks of a large file are durable already. While other files arrive, each

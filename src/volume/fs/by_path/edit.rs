@@ -33,6 +33,7 @@ use super::{PathRefusal, PathResult, is_reserved};
 use crate::error::VolumeError;
 use crate::fs::xattr::CAPABILITY;
 use crate::fs::{acl, patches};
+use crate::history::paths::ViewPathResolver;
 use crate::history::view::View;
 use crate::inodes::inode_table::null_oid;
 use crate::ordered::CommitMode;
@@ -99,6 +100,13 @@ pub(super) fn edit_in(
     let changes = request.changes.iter().map(|(change, _)| change);
     let paths = changes.flat_map(|change| [&change.path].into_iter().chain(change.destination()));
     volume.settle(&paths.collect::<Vec<_>>())?;
+    for (change, _) in &request.changes {
+        if matches!(change.edit, PathEdit::Transfer { is_copy: true, .. }) && !change.path.is_root()
+        {
+            check_copy_source(volume, &change.path)?;
+        }
+    }
+
     let source = volume.clone();
     let is_confined = request.is_confined;
     let author = request.author.clone();
@@ -108,6 +116,18 @@ pub(super) fn edit_in(
     });
     let (created, view) = done??;
     Ok(EditOutcome { created, view })
+}
+
+/// Verifies the large files at or below `path`, whose chunks a copy will share. This may wait for other nodes, and so
+/// cannot be part of the plan, which runs on the worker.
+fn check_copy_source(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
+    let view = volume.view();
+    for file in ViewPathResolver::new(volume, &view).large_files_below(path)? {
+        for head in &file.heads {
+            volume.large_files().check_for_copy(head)?;
+        }
+    }
+    Ok(())
 }
 
 /// What became of one request of a group.
