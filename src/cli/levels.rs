@@ -147,6 +147,8 @@ fn sync_cell(args: &SyncArgs, state: &StateArgs) -> CommandResult<()> {
 fn require_sync_level(report: &ReplicaReport) -> CommandResult<()> {
     let hint = if report.lacking.is_empty() {
         "waiting does not help: ask for a lower --level, or for more copies"
+    } else if report.names_damage() {
+        "`cellfs log FILE` lists the versions that `cellfs restore` can go back to; `cellfs sync PATH` waits for other paths alone"
     } else {
         "run the command again, or with a longer --timeout; cellfs status shows the nodes"
     };

@@ -192,7 +192,8 @@ impl HealthService {
         reasons.extend(damaged.map(|why| reason(Yellow, "pack-damaged", why)));
         if let count @ 1.. = self.scrub.count_unrepaired() {
             let message = format!(
-                "damaged large files, old versions and objects: {count}; start a node that has them"
+                "damaged large files, old versions and objects: {count}; start a node that has them. If no node has, \
+                 replace or delete them, and remove the damaged versions with `cellfs volume purge PATH --at COMMIT`"
             );
             reasons.push(reason(Yellow, "content-damaged", message));
         }

@@ -3,7 +3,7 @@
 //! `confirm` waits until a write is durable on enough nodes, `versions` brings newer versions
 //! here before a read, `sync` serves the command, and `answer` is the side of the asked member.
 //! `counting` does the counting, `all_files` sums up a whole view, and `creation` waits for a new volume.
-//! `by_attribute` waits for the levels of the paths that SFTP or a push has written.
+//! `by_attribute` waits for the levels of the paths that SFTP or a push has written. `damage` names what this node has lost.
 //!
 //! Invariants: no wait outlasts its deadline, and giving up changes nothing. Threads: the runtime,
 //! with disk access on blocking threads.
@@ -15,6 +15,7 @@ pub mod commands;
 pub(crate) mod confirm;
 pub mod counting;
 mod creation;
+mod damage;
 mod objects;
 pub mod reports;
 mod stat;
@@ -49,6 +50,8 @@ const NAMED_MAX: usize = 32;
 const REASON_SILENT: &str = "no answer yet";
 const REASON_BEHIND: &str = "still receiving";
 const REASON_FULL: &str = "its disk is full";
+/// The name of the content and the remedy follow.
+const REASON_DAMAGED: &str = "it has a damaged copy of";
 
 /// Waits until writes have reached their level, and answers the members that wait.
 pub struct LevelService {
@@ -78,9 +81,9 @@ fn describe_failure(error: RequestError) -> &'static str {
 }
 
 /// Lists the members for which `reason` gives one.
-fn name_lacking(
+fn name_lacking<'a>(
     members: &[MemberInfo],
-    reason: impl Fn(NodeId) -> Option<&'static str>,
+    reason: impl Fn(NodeId) -> Option<&'a str>,
 ) -> Vec<LackingNode> {
     let describe = |member: &MemberInfo| {
         Some(LackingNode {

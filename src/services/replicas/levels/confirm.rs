@@ -45,7 +45,7 @@ const OWNER_RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// What a confirmation has heard so far.
 struct ConfirmProgress {
     tally: ReplicaTally,
-    reasons: BTreeMap<NodeId, &'static str>,
+    reasons: BTreeMap<NodeId, String>,
     /// Whether a member cannot answer for all large files at once, which ends the confirmation.
     is_unsure: bool,
 }
@@ -59,7 +59,10 @@ impl ConfirmProgress {
         let count = self.tally.count();
         let reached = self.tally.is_reached();
         let reason = |node| {
-            let reason = self.reasons.get(&node).copied().unwrap_or(REASON_SILENT);
+            let reason = self
+                .reasons
+                .get(&node)
+                .map_or(REASON_SILENT, String::as_str);
             (!reached && self.tally.is_lacking(node)).then_some(reason)
         };
         ReplicaReport {
@@ -159,11 +162,21 @@ impl LevelService {
     }
 
     /// Returns why a member that answers still lacks something.
-    async fn ask_why_behind(&self, node: NodeId) -> &'static str {
+    async fn ask_why_behind(self: &Arc<Self>, node: NodeId, claim: &Arc<ReplicaClaim>) -> String {
+        if node == self.members.id() {
+            let claim = claim.clone();
+            let damage = self.blocking(move |this| Ok(this.describe_damage(&claim)?));
+            return damage
+                .await
+                .ok()
+                .flatten()
+                .unwrap_or_else(|| REASON_BEHIND.to_owned());
+        }
+
         let answer = self.members.call(node, &BacklogRequest).await;
         match answer.ok().and_then(|answer| answer.0) {
-            Some(backlog) if backlog.lacks_room => REASON_FULL,
-            _ => REASON_BEHIND,
+            Some(backlog) if backlog.lacks_room => REASON_FULL.to_owned(),
+            _ => REASON_BEHIND.to_owned(),
         }
     }
 
@@ -184,7 +197,11 @@ impl LevelService {
         };
         tally.record(self.members.id(), &own);
         tally.set_expected(self.expect_keepers(&claim).await);
-        let reasons = BTreeMap::from([(self.members.id(), REASON_BEHIND)]);
+        let mut reasons = BTreeMap::new();
+        if tally.is_lacking(self.members.id()) {
+            let reason = self.ask_why_behind(self.members.id(), &claim).await;
+            reasons.insert(self.members.id(), reason);
+        }
         let progress = Mutex::new(ConfirmProgress {
             tally,
             reasons,
@@ -223,7 +240,8 @@ impl LevelService {
             (tally.is_lacking(node) || may_own) && !progress.is_over()
         };
         let is_denying = || lock(progress).tally.is_denying(node);
-        let mut behind = REASON_BEHIND;
+        let earlier = lock(progress).reasons.get(&node).cloned();
+        let mut behind = earlier.unwrap_or_else(|| REASON_BEHIND.to_owned());
         while is_open() {
             let answer = if node == self.members.id() {
                 Ok(self.replica_states(claim).await)
@@ -245,12 +263,14 @@ impl LevelService {
                     Err(RequestError::Unreachable | RequestError::Silent) => false,
                 };
                 let reason = answer.as_ref().err().copied().map(describe_failure);
-                progress.reasons.insert(node, reason.unwrap_or(behind));
+                progress
+                    .reasons
+                    .insert(node, reason.unwrap_or(&behind).to_owned());
             }
             // The answer took a long poll, so one more question costs little.
-            if answer.is_ok() && is_lacking() && !is_denying() && node != self.members.id() {
-                behind = self.ask_why_behind(node).await;
-                lock(progress).reasons.insert(node, behind);
+            if answer.is_ok() && is_lacking() && !is_denying() {
+                behind = self.ask_why_behind(node, claim).await;
+                lock(progress).reasons.insert(node, behind.clone());
             }
             if is_open() && is_denying() {
                 // The member may have declined the item, which its claims then say.

@@ -5,6 +5,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
 use serde::{Deserialize, Serialize};
 
+use super::REASON_DAMAGED;
 use crate::copies::reports::SlotReport;
 
 /// How far a write has spread.
@@ -43,6 +44,14 @@ impl ReplicaReport {
         } else {
             format!("not confirmed by {}", each.collect::<Vec<_>>().join(", "))
         }
+    }
+
+    /// Returns whether the node that waits has found its own copy damaged, so that waiting alone may not help.
+    #[must_use]
+    pub fn names_damage(&self) -> bool {
+        self.lacking
+            .iter()
+            .any(|node| node.reason.starts_with(REASON_DAMAGED))
     }
 
     /// Describes a write that has missed its level.

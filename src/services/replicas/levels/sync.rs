@@ -22,8 +22,8 @@ use super::commands::SyncCommand;
 use super::reports::ReplicaReport;
 use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem};
 use crate::blocking::Blocking;
-use crate::inventory;
 use crate::inventory::kinds::ContentKind;
+use crate::inventory::{self, InventoryItem};
 use crate::objects::catalog::ObjectFate;
 use crate::volumes::local_paths;
 
@@ -79,7 +79,7 @@ impl LevelService {
                 continue;
             }
 
-            // No node fetches a version that has expired meanwhile.
+            // No node fetches a version that has expired meanwhile, or has turned out to be damaged.
             let listed = volume.clone();
             let kept = self.blocking(move |service| list_old_versions(service, &listed));
             let kept = kept.await?;
@@ -134,7 +134,15 @@ struct PendingWrites {
     old_versions: Vec<[u8; 32]>,
 }
 
-/// Returns the SHA-256 of each old version that the policy keeps. Blocking.
+/// Returns whether this node can still pass an old version on. No wait mends a damaged one, and its file has been
+/// replaced or deleted, so only the health check reports it. Blocking.
+fn can_spread(volume: &Volume, item: &InventoryItem) -> bool {
+    !item
+        .head
+        .is_some_and(|head| volume.large_files().is_damaged(&head))
+}
+
+/// Returns the SHA-256 of each intact old version that the policy keeps. Blocking.
 fn list_old_versions(
     service: &LevelService,
     volume: &Arc<Volume>,
@@ -143,7 +151,7 @@ fn list_old_versions(
         .map_err(CommandError::failed)?;
     let old = items
         .into_iter()
-        .filter(|item| item.kind == ContentKind::OldVersion);
+        .filter(|item| item.kind == ContentKind::OldVersion && can_spread(volume, item));
     Ok(old.map(|item| item.sha256.0).collect())
 }
 
@@ -190,7 +198,9 @@ fn list_writes(
     for item in pathless {
         match item.object {
             None if item.kind == ContentKind::OldVersion => {
-                writes.old_versions.push(item.sha256.0);
+                if can_spread(volume, &item) {
+                    writes.old_versions.push(item.sha256.0);
+                }
             }
             Some(_) if service.members.is_read_only => {}
             Some(mut entry) => {
