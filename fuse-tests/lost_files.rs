@@ -189,3 +189,89 @@ fn a_lone_node_keeps_a_pack_that_has_lost_its_index_in_a_crash() {
     let node = killed.start();
     assert!(fs::read(node.at("photo")).unwrap() == noise(1, 3 << 20));
 }
+
+fn forget(node: &RunningNode, name: &str) -> String {
+    let forget = node.try_cli(&["node", "forget", name, "--yes"]);
+    let said = String::from_utf8_lossy(&forget.stderr).into_owned();
+    assert!(forget.status.success(), "{said}");
+    said
+}
+
+#[needs::fuse]
+#[test]
+fn forget_warns_of_a_lost_pack_unless_the_node_can_still_send_it() {
+    for is_reachable in [false, true] {
+        let lab = TestCluster::new();
+        let [first, second] = start_pair(&lab);
+        let second = second.stop();
+        let stopped = first.stop();
+        remove_largest_git_pack(&stopped.state);
+        let first = stopped.start();
+        let _second = is_reachable.then(|| second.start());
+        if is_reachable {
+            wait_for_peer(&first);
+        }
+
+        let said = forget(&first, "n2");
+        let warns = said.contains("volume cell: small files and history that this node has lost");
+        assert_eq!(warns, !is_reachable, "{said}");
+        assert!(!is_reachable || has_files(&first));
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn a_member_leaves_only_after_the_other_has_replaced_a_damaged_loose_object() {
+    let lab = TestCluster::new();
+    let [first, second] = start_pair(&lab);
+    let repo = first.repo("cell");
+    let stopped = first.stop();
+    let pack = list_stored(&stopped.state, "git/objects", "pack")
+        .pop()
+        .unwrap();
+    let packed = fs::File::open(&pack).unwrap();
+    remove_largest_git_pack(&stopped.state);
+    let mut git = Command::new("git");
+    git.arg("-C").arg(&repo).arg("unpack-objects").stdin(packed);
+    assert!(git.status().unwrap().success());
+    let mut loose = files(&repo.join("objects"));
+    loose.retain(|path| path.extension().is_none());
+    let photo = loose
+        .iter()
+        .max_by_key(|path| path.metadata().unwrap().len())
+        .unwrap();
+    let mut bytes = fs::read(photo).unwrap();
+    bytes[1 << 20] ^= 1;
+    fs::remove_file(photo).unwrap();
+    fs::write(photo, bytes).unwrap();
+
+    let first = stopped.start();
+    wait_for_peer(&first);
+    second.cli(&["node", "leave"]);
+    assert!(has_files(&first), "{}", first.log());
+    check_with_git(&first);
+}
+
+#[needs::fuse]
+#[test]
+fn the_list_of_losses_has_current_names_and_no_removed_volume() {
+    let lab = TestCluster::new();
+    let [first, second] = start_pair(&lab);
+    let _second = second.stop();
+    let input = lab.path("input");
+    fs::write(&input, noise(1, 5 << 20)).unwrap();
+    for volume in ["former", "gone"] {
+        first.cli(&["volume", "create", volume]);
+        first.cli(&["object", "add", input.to_str().unwrap(), "--volume", volume]);
+    }
+    first.cli(&["volume", "rename", "former", "renamed"]);
+    first.cli(&["volume", "remove", "gone", "--yes"]);
+
+    let leave = first.try_cli(&["node", "leave", "--force"]);
+    let said = String::from_utf8_lossy(&leave.stderr);
+    assert!(said.contains("volume renamed: object"), "{said}");
+    assert!(
+        !said.contains("volume former") && !said.contains("volume gone:"),
+        "{said}"
+    );
+}

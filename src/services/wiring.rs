@@ -227,7 +227,7 @@ impl Services {
                 promise_book, holdings
             ]);
             let losses = service!(LossFinder [
-                members, roles, volumes, holdings, survivors
+                members, roles, volumes, scrub, holdings, survivors
             ]);
             // No departure counts as searched before the guard has run.
             *lock(&roles.searched_departures) = Some(0);

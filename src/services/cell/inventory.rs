@@ -81,7 +81,7 @@ impl InventoryItem {
     }
 
     /// Names the content for people, such as `volume cell: old version film.mp4 (5.0 MiB)`.
-    pub fn describe(&self, volume: &Volume) -> String {
+    pub fn describe(&self, volume: &Volume, volume_name: &VolumeName) -> String {
         let view = volume.view();
         let path = self.file.and_then(|(id, _)| {
             let current = ViewPathResolver::new(volume, &view).path(id).ok()?;
@@ -94,9 +94,11 @@ impl InventoryItem {
             (None, _) => self.sha256.to_string(),
         };
         let size = self.len.map(|len| format!(" ({})", format_bytes(len)));
-        let volume = volume.name();
         let noun = self.kind.rules().noun;
-        format!("volume {volume}: {noun} {name}{}", size.unwrap_or_default())
+        format!(
+            "volume {volume_name}: {noun} {name}{}",
+            size.unwrap_or_default()
+        )
     }
 }
 

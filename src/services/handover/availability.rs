@@ -228,7 +228,12 @@ impl AvailabilityCheck {
                 Some(ContentSafety::Unavailable)
                     if !item.kind.is_missing(item.head.is_some(), is_host_away) => {}
                 Some(ContentSafety::Unavailable) => {
-                    let example = || (0, item.describe(volume));
+                    let example = || {
+                        (
+                            0,
+                            item.describe(volume, &self.volumes.name_of(volume.name())),
+                        )
+                    };
                     found.unavailable.get_or_insert_with(example).0 += 1;
                 }
             }

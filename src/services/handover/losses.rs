@@ -21,6 +21,7 @@ use super::survivors::{FileSelection, SurvivorFinder};
 use super::whole_versions::WholeVersionSearch;
 use super::wire::{ContentName, LossesRequest};
 use crate::blocking::Blocking;
+use crate::copies::scrub::ScrubService;
 use crate::inventory::InventoryItem;
 use crate::inventory::kinds::{ContentKind, CopyHolding};
 use crate::levels::counting::ReplicaState;
@@ -38,19 +39,19 @@ pub(crate) struct LossFinder {
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) scrub: Arc<ScrubService>,
     pub(crate) holdings: Arc<HoldingFinder>,
     pub(crate) survivors: Arc<SurvivorFinder>,
 }
 
 /// Names what never leaves a node. Blocking.
-fn describe_local_paths(volume: &Volume) -> Option<String> {
+fn describe_local_paths(volume: &Volume, name: &VolumeName) -> Option<String> {
     let local = volume.local_entries().map_or(0, |entries| entries.len());
     let count = local
         + volume.kept_aside().map_or(0, |(_, count)| count)
         + cellfs_volume::ordered::set_aside::list(volume.dir()).len();
     (count > 0).then(|| {
-        let name = volume.name();
-let paths = format_count(count as u64, "local path", "local paths");
+        let paths = format_count(count as u64, "local path", "local paths");
         format!("volume {name}: no other member gets its {paths}; `cellfs volume export` copies them out")
     })
 }
@@ -61,6 +62,8 @@ impl LossFinder {
         self: &Arc<Self>,
         subject: NodeId,
     ) -> CommandResult<LossReport> {
+        // This comes first, because it fetches what a reachable subject can still supply.
+        let lost_history = self.list_lost_history(subject).await;
         let own_list = if subject == self.members.id() {
             Some(self.list_in_own_volumes(subject, None).await?)
         } else {
@@ -80,6 +83,9 @@ impl LossFinder {
                 report
             }
         };
+        for line in lost_history {
+            report.add(|| line);
+        }
         let mut away = self.members.others();
         away.retain(|member| !member.connected && member.node != subject);
         if !away.is_empty() && !report.lost.is_empty() {
@@ -99,6 +105,36 @@ impl LossFinder {
         report.node = subject.to_string();
         report.name = name;
         Ok(report)
+    }
+
+    /// Names the volumes of which this node has lost git objects that `subject` may have.
+    async fn list_lost_history(self: &Arc<Self>, subject: NodeId) -> Vec<String> {
+        if subject == self.members.id() {
+            return Vec::new();
+        }
+        let is_shared = |id: &VolumeName| self.roles.hosts_volume(subject, id);
+        let mut damaged = self.volumes.list_damaged();
+        damaged.retain(is_shared);
+        for volume in self.volumes.all() {
+            if is_shared(volume.name()) {
+                let walk =
+                    self.blocking_with(&volume, |this, own| Ok(this.scrub.lacks_history(own)?));
+                // A history that cannot be walked is not known to be whole.
+                if walk.await.unwrap_or(true) {
+                    damaged.push(volume.name().clone());
+                }
+            }
+        }
+
+        let holder = self.members.name_of(subject);
+        let describe = |id: &VolumeName| {
+            format!(
+                "volume {}: small files and history that this node has lost. To save them, start {holder} first, and run \
+                 `cellfs node scrub` here",
+                self.volumes.name_of(id)
+            )
+        };
+        damaged.iter().map(describe).collect()
     }
 
     /// Names the content of a volume that survives `subject`, but on only one reachable member.
@@ -138,11 +174,12 @@ impl LossFinder {
                     last.push(item);
                 }
             }
+            let name = this.volumes.name_of(own.name());
             let named = last.iter().take(SOLE_COPIES_NAMED_MAX);
-            let mut lines = Vec::from_iter(named.map(|item| item.describe(own)));
+            let mut lines = Vec::from_iter(named.map(|item| item.describe(own, &name)));
             if last.len() > lines.len() {
                 let more = last.len() - lines.len();
-                lines.push(format!("volume {}: {more} more", own.name()));
+                lines.push(format!("volume {name}: {more} more"));
             }
             Ok(lines)
         };
@@ -167,9 +204,11 @@ impl LossFinder {
                 }]),
                 None => self.roles.hosts_volume(self.members.id(), &head.volume),
             };
-            if let Some(head) = heads.iter().flatten().find(is_lacking) {
-                report
-                    .add(|| format!("volume {}: commits that have not arrived here", head.volume));
+            if let Some(head) = heads.iter().flatten().find(is_lacking)
+                && !self.roles.is_removed(&head.volume)
+            {
+                let name = self.volumes.name_of(&head.volume);
+                report.add(|| format!("volume {name}: commits that have not arrived here"));
             }
         }
     }
@@ -193,7 +232,7 @@ impl LossFinder {
                 }
             }
             let Some(found) = found else {
-                report.add(|| format!("volume {name}: all of it"));
+                report.add(|| format!("volume {}: all of it", self.volumes.name_of(&name)));
                 continue;
             };
             found.lost.into_iter().for_each(|line| report.add(|| line));
@@ -237,11 +276,20 @@ impl LossFinder {
             .doubts
             .extend(self.volumes.open_failures().values().cloned());
         for volume in volumes {
+            let name = self.volumes.name_of(volume.name());
+            if self.roles.is_removed(volume.name()) {
+                if is_own {
+                    report.doubts.push(format!(
+                        "{} still keeps a copy of the removed volume {name}, which no other member gets",
+                        self.members.name_of(subject)
+                    ));
+                }
+                continue;
+            }
             if is_own && commits_writes {
                 let commit =
                     self.blocking_with(&volume, |_, own| Ok(own.flush_path(VolumePath::ROOT)?));
                 if let Err(error) = commit.await {
-                    let name = volume.name();
                     let why = error.what;
                     report
                         .add(|| format!("volume {name}: changes that cannot be committed: {why}"));
@@ -261,8 +309,7 @@ impl LossFinder {
             // A broken volume must not keep anybody from removing a node.
             let items = listed.await.unwrap_or_else(|error| {
                 report.doubts.push(format!(
-                    "volume {}: its large files and objects cannot be listed, and may be lost: {}",
-                    volume.name(),
+                    "volume {name}: its large files and objects cannot be listed, and may be lost: {}",
                     error.what
                 ));
                 Vec::new()
@@ -274,7 +321,7 @@ impl LossFinder {
                 } else {
                     ""
                 };
-                report.add(|| format!("volume {}: commits and small files{reason}", volume.name()));
+                report.add(|| format!("volume {name}: commits and small files{reason}"));
             }
             let names: Vec<_> = items.iter().map(ContentName::of).collect();
             let answers = self
@@ -290,7 +337,7 @@ impl LossFinder {
             let describe = move |this: &Arc<Self>| {
                 if let Some(line) = this
                     .survivors
-                    .describe_local_history(&volume)
+                    .describe_local_history(&volume, &name)
                     .filter(|_| is_own)
                 {
                     report.add(|| line);
@@ -308,11 +355,11 @@ impl LossFinder {
                     this.add_remedies(&search, &lost, &mut report);
                 }
                 for item in lost {
-                    report.add(|| item.describe(&volume));
+                    report.add(|| item.describe(&volume, &name));
                 }
                 report
                     .doubts
-                    .extend(describe_local_paths(&volume).filter(|_| is_own));
+                    .extend(describe_local_paths(&volume, &name).filter(|_| is_own));
                 Ok(report)
             };
             report = self.blocking(describe).await?;

@@ -197,7 +197,8 @@ impl HandoverPass<'_> {
         for volume in self.service.volumes.all() {
             let listed = self.service.blocking_with(&volume, |this, volume| {
                 let copies = this.list_held_copies(volume)?;
-                Ok((copies, this.survivors.describe_local_history(volume)))
+                let name = this.volumes.name_of(volume.name());
+                Ok((copies, this.survivors.describe_local_history(volume, &name)))
             });
             match listed.await {
                 Ok((mut copies, local_history)) => {
@@ -481,7 +482,10 @@ impl HandoverPass<'_> {
                     progress.files -= 1;
                     progress.bytes = progress.bytes.saturating_sub(copy.item.len.unwrap_or(0));
                 }
-                Err(obstacle) => self.note(obstacle, || copy.item.describe(volume)),
+                Err(obstacle) => self.note(obstacle, || {
+                    copy.item
+                        .describe(volume, &self.service.volumes.name_of(volume.name()))
+                }),
             }
         }
     }

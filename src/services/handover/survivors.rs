@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cellfs_base::clock;
+use cellfs_base::id::VolumeName;
 use cellfs_base::readable::format_count;
 use cellfs_control::failure::CommandResult;
 use cellfs_volume::{Volume, VolumeResult};
@@ -149,7 +150,11 @@ impl SurvivorFinder {
 
     /// Describes the commits before a cut that this node has spared and the policy keeps. No request
     /// carries them to another member. Commits that stay only because they arrived late do not count.
-    pub(crate) fn describe_local_history(&self, volume: &Volume) -> Option<String> {
+    pub(crate) fn describe_local_history(
+        &self,
+        volume: &Volume,
+        name: &VolumeName,
+    ) -> Option<String> {
         let local = volume.remover().local_history();
         let rule = self.inventory.stored_history_rule(volume.name());
         let horizon_ms = rule.map(|rule| rule.policy.horizon_ms(clock::now_ms()));
@@ -163,10 +168,7 @@ impl SurvivorFinder {
         (!local.snapshots.is_empty() || !local.tips.is_empty() && is_cut_early).then(|| {
             let count = local.commits + local.snapshots.len() as u64;
             let commits = format_count(count, "commit", "commits");
-            format!(
-                "volume {}: {commits} from before a cut that came too early",
-                volume.name()
-            )
+            format!("volume {name}: {commits} from before a cut that came too early")
         })
     }
 }

@@ -289,7 +289,7 @@ fn log_deletions(
             };
             tracing::info!(
                 "the retention policy has deleted from {}",
-                item.describe(volume)
+                item.describe(volume, volume.name())
             );
         }
     }

@@ -4,6 +4,7 @@
 //! advertises the chunk. Tasks: a single task, reading in small steps on a blocking thread.
 
 mod history;
+mod loose_objects;
 mod packs;
 
 use std::collections::{BTreeMap, HashSet};

@@ -158,6 +158,10 @@ impl ScrubService {
         let members = MemberObjects::new(self, name);
         let fetch = |ids: &[Oid]| members.fetch_all(ids);
         let outcome = complete_open_volume(volume, || self.list_kept_manifests(volume), &fetch);
+        let outcome = outcome.and_then(|mut check| {
+            self.repair_loose_objects(volume, &mut check)?;
+            Ok(check)
+        });
         if let Ok(check) = &outcome
             && check.missing == 0
         {
@@ -186,6 +190,17 @@ impl ScrubService {
             }
         }
         Ok(check)
+    }
+
+    /// Walks the history of a volume, and returns whether objects are lost or damaged that no connected member has
+    /// supplied. Unlike [`Self::check_repository`], this does not read all packs. Blocking.
+    pub fn lacks_history(&self, volume: &Arc<Volume>) -> VolumeResult<bool> {
+        volume.repo().notice_lost_packs()?;
+        let check = self.complete_history(volume)?;
+        let has_damage = self
+            .packs
+            .with_state(volume.name(), |state| !state.damaged.is_empty());
+        Ok(check.missing > 0 || has_damage)
     }
 
     fn note_fetched(&self, name: &VolumeName, objects: u64) {

@@ -202,7 +202,7 @@ impl ScrubService {
         }
     }
 
-    fn fetch_object(&self, volume: &Volume, id: &Oid) -> Result<GitObject, String> {
+    pub(super) fn fetch_object(&self, volume: &Volume, id: &Oid) -> Result<GitObject, String> {
         Handle::current().block_on(self.objects.fetch_git_object(volume.name(), *id))
     }
 
