@@ -136,7 +136,7 @@ impl BackupService {
                     };
                     match pack {
                         Some(pack) if shared.insert((pack.ino(), index_len)) => {
-                            add(part, pack.len())
+                            add(part, pack.len());
                         }
                         Some(_) => {}
                         None => add(part, 0),

@@ -159,14 +159,14 @@ impl LeaveService {
             self.require_successor()?;
             self.hand_over_settings().await?;
         }
-        let left = self.members.require_peers()?.leave().await?;
+        self.members.require_peers()?.leave().await?;
 
         // Nothing more will arrive, and an export must still give out the node's own files.
         let cleared = self.blocking(|this| Ok(this.volumes.awaited.clear()?));
         if let Err(error) = cleared.await {
             tracing::warn!(%error, "cannot end the wait for the cell's volumes");
         }
-        Ok(left)
+        Ok(())
     }
 
     async fn hand_over(&self, goal: HandoverGoal) -> CommandResult<()> {
