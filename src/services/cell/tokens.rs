@@ -110,7 +110,9 @@ impl TokenService {
             return None;
         }
         // The node's own tokens and the keys in its settings have no record.
-        grant.created.get_or_insert_with(|| self.secrets.own.created());
+        grant
+            .created
+            .get_or_insert_with(|| self.secrets.own.created());
         if self.members.is_read_only {
             grant.rights = AccessRights::Read;
             grant.is_node_read_only = true;

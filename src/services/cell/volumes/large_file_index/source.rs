@@ -84,6 +84,16 @@ impl ChunkedSource {
             .ok_or_else(missing)
     }
 
+    /// A failed fetch alone would not tell that the node had the whole file.
+    fn explain_failure(&self, error: VolumeError) -> io::Error {
+        if self.container.is_none() {
+            return io::Error::other(error);
+        }
+        io::Error::other(format!(
+            "the copy on this node is damaged or was removed during the read; {error}"
+        ))
+    }
+
     /// Returns the buffered bytes starting at file offset `at`.
     fn buffered(&self, at: u64) -> Option<Bytes> {
         let skip = usize::try_from(at.checked_sub(self.at)?).ok()?;
@@ -111,7 +121,7 @@ impl ContentReader for ChunkedSource {
             let place = place.ok_or(io::ErrorKind::UnexpectedEof)?;
             let large = index.volume.large_files();
             let bytes = large.retry_with_fetch(|| self.read_chunk(&place));
-            let bytes = bytes.map_err(io::Error::other)?;
+            let bytes = bytes.map_err(|error| self.explain_failure(error))?;
             if bytes.len() != place.chunk.len as usize {
                 return Err(io::Error::other(ChunkError::Mismatch(place.chunk.id)));
             }
