@@ -91,13 +91,15 @@ fn a_small_change_of_a_large_file_costs_little_in_every_open_mode() {
     }
 }
 
-#[needs::fuse]
-#[test]
-fn a_reader_on_another_node_keeps_the_version_that_it_has_opened() {
+/// Changes a file while a reader on another node has it open. Returns how often that node has patched its copy meanwhile.
+fn change_under_reader(is_verified: bool) -> u64 {
     let (_lab, nodes) = start_cell();
     let first = fresh_noise(33 << 20);
     nodes[0].write("huge", &first);
     sync(&nodes[0]);
+    if is_verified {
+        nodes[1].cli(&["node", "scrub"]);
+    }
     // A slow first write is committed in several versions, which also take patches.
     let earlier_patches = count_steps(&nodes[1], "patch");
     let reader = File::open(nodes[1].at("huge")).expect("opened");
@@ -114,12 +116,29 @@ fn a_reader_on_another_node_keeps_the_version_that_it_has_opened() {
     let mut start = [0; 6];
     reader.read_exact_at(&mut start, 0).expect("read");
     assert_eq!(start, first[..6]);
-    assert_eq!(count_steps(&nodes[1], "patch"), earlier_patches);
+    let patches = count_steps(&nodes[1], "patch") - earlier_patches;
     assert!(
         fs::read(nodes[1].at("huge"))
             .expect("read")
             .starts_with(b"change")
     );
+    patches
+}
+
+#[needs::fuse]
+#[needs::linux(6, 9)]
+#[test]
+fn a_reader_on_another_node_keeps_the_version_that_it_has_opened() {
+    // The kernel reads verified content past the node, so the node must leave that file alone.
+    let is_verified = true;
+    assert_eq!(change_under_reader(is_verified), 0);
+}
+
+#[needs::fuse]
+#[test]
+fn a_reader_of_unverified_content_keeps_its_version_too() {
+    let is_verified = false;
+    change_under_reader(is_verified);
 }
 
 #[needs::fuse]
