@@ -200,6 +200,10 @@ impl RemovalRun {
 
     fn cut(&mut self, node: usize) {
         let step = self.times.len().saturating_sub(1 + self.below(8));
+        self.cut_at(node, step);
+    }
+
+    fn cut_at(&mut self, node: usize, step: usize) {
         self.note(node, format!("cut at step {}", step + 1));
         let rule = HistoryRule {
             policy: RetentionPolicy {
@@ -507,8 +511,51 @@ fn cuts_and_purges_lose_nothing_and_revive_nothing() {
 
 #[test]
 fn cuts_tolerate_concurrent_cuts_and_pushes() {
-    for seed in [1028, 1265, 1284] {
+    for seed in [262, 1028, 1265, 1284] {
         assert_eq!(find_failure(seed, None), None);
+    }
+}
+
+#[test]
+fn a_pruned_node_serves_a_new_node_after_a_push_has_crossed_a_second_cut() {
+    let mut run = RemovalRun::new(0, None);
+    let write_and_cut = |run: &mut RemovalRun, node: usize, paths: [&str; 2]| {
+        for path in paths {
+            run.cell.write(node, path, Some(path));
+        }
+        let tip = run.cell.pull(node, None).expect("a commit");
+        let is_skipped = true;
+        run.step(is_skipped);
+        run.cut_at(node, run.times.len() - 1);
+        tip
+    };
+
+    // Both nodes have the first cut, but only node 0 prunes.
+    run.cell.write(0, "first", Some("first"));
+    run.cell.spread(0);
+    let base = write_and_cut(&mut run, 1, ["a", "b"]);
+    run.cell.spread(1);
+    run.prune(0);
+    let parent = run.cell.read_commit(base).parents[0];
+    assert!(!run.cell.nodes[0].repo().has(&parent).expect("readable"));
+    assert!(run.cell.nodes[1].repo().has(&parent).expect("readable"));
+
+    // The second cut drops the commit on which a concurrent push builds.
+    write_and_cut(&mut run, 1, ["c", "d"]);
+    let pushed = run.cell.commit(Some(base), run.cell.read_commit(base).tree);
+    let update = run.cell.update(0, "refs/heads/side", Some(pushed));
+    assert!(run.cell.send(0, vec![update], false)[0].is_ok());
+    run.cell.fetch(0, 1).expect("fetched");
+    run.settle();
+
+    for from in 0..2 {
+        let joiner = run.cell.add_node();
+        run.cell.fetch(from, joiner).expect("a new node can join");
+        assert_eq!(run.cell.folder_files(joiner), run.cell.folder_files(from));
+        let tip = run.cell.read_default(joiner);
+        let advertised = run.cell.update(joiner, "refs/heads/side", None).old;
+        assert_eq!(advertised, Some(pushed));
+        run.check_repository(joiner, tip);
     }
 }
 

@@ -215,7 +215,7 @@ impl HistoryRemover {
         // This node may have erased content that the late heads still have.
         let objects = Arc::new(RedactedStore(self.repo.clone()));
         let view = derive::derive_view(objects, &self.store.cache, heads)?;
-        let removals = HistoryRemovals::read(&*view.stage, [view.state.refs])?;
+        let merged = HistoryRemovals::read(&*view.stage, [view.state.refs])?;
         let mut work = RemovalCommit {
             versions: endangered,
             late,
@@ -224,12 +224,12 @@ impl HistoryRemover {
         // The points stay, but the new note must account for the commits that the old one did not
         // see.
         if needs_note {
-            let mut snapshots = BTreeSet::from_iter(removals.snapshots().into_iter().cloned());
-            snapshots.extend(self.keep_store_sides(&view, &removals.points)?);
+            let mut snapshots = BTreeSet::from_iter(merged.snapshots().into_iter().cloned());
+            snapshots.extend(self.keep_store_sides(&view, &merged.points)?);
             let cut = HistoryCut {
-                points: removals.points.clone(),
+                points: merged.points.clone(),
                 snapshots: snapshots.into_iter().rev().collect(),
-                ref_patterns: removals
+                ref_patterns: merged
                     .cuts
                     .iter()
                     .find(|(_, cut)| !cut.points.is_empty())
@@ -237,9 +237,11 @@ impl HistoryRemover {
                     .unwrap_or_default(),
                 ..HistoryCut::default()
             };
+            // The merge drops the notes that a later cut has replaced. But a head that still has such a note can
+            // reach its edges, and the head's author may have pruned behind them. So the notes of all heads count.
             work.cut = Some(self.find_kept_history(&view, &removals, cut)?);
         }
-        self.commit_removal(writer, &view, &removals, work)?;
+        self.commit_removal(writer, &view, &merged, work)?;
         let heads = view.heads;
         Ok(Some(AdoptedHeads { base, heads }))
     }
