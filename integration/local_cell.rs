@@ -27,7 +27,7 @@ use cellfs_volume::{AuthorIdentity, CommitListener, RefVerdict, RequestedRefUpda
 /// The text of each file by its path.
 pub(crate) type FileTexts = BTreeMap<String, String>;
 
-const ROOT_USER: CallerCredentials = CallerCredentials {
+pub(crate) const ROOT_USER: CallerCredentials = CallerCredentials {
     uid: 0,
     gid: 0,
     umask: 0,

@@ -13,7 +13,7 @@ use cellfs_volume::removal::LocalHistoryPlan;
 use cellfs_volume::removal::{PurgePlan, PurgeSelection};
 use harness::git;
 
-use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};
+use crate::local_cell::{FileTexts, LocalCell, ROOT_USER, missing_objects, visible_refs};
 
 const SECRET: &str = "hunter2\n";
 
@@ -381,8 +381,16 @@ fn file_that_is_created_again_within_one_commit_stays_unless_it_resembles_the_li
         let cell = cell_with_key();
         purge(&cell, 0, "key", None);
         let folder = cell.folder(1);
-        folder.unlink(ROOT_INO, b"key").expect("removed");
-        cell.write(1, "key", Some(text));
+        // The worker would otherwise often commit the removal alone, which makes any content a new document.
+        let recreation = cell.nodes[1].while_quiescent(move || {
+            folder.unlink(ROOT_INO, b"key").expect("removed");
+            let file = folder.create(ROOT_INO, b"key", 0o644, ROOT_USER);
+            let ino = file.expect("created").ino;
+            folder.write(ino, 0, text.as_bytes()).expect("written");
+            folder.release(ino, true);
+        });
+        recreation.expect("a worker");
+        cell.nodes[1].flush_all().expect("committed");
         reunite(&cell);
         let current = cell.folder_files(0).remove("key");
         assert_eq!(current.as_deref(), stays.then_some(text));
