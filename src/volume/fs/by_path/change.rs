@@ -177,3 +177,41 @@ pub(super) fn check_independent<'a>(
     }
     Ok(())
 }
+
+/// Lists the outermost paths that a batch copies, so that a walk below them meets each entry once.
+pub(super) fn list_copy_sources<'a>(
+    changes: impl Iterator<Item = &'a PathChange>,
+) -> Vec<&'a VolumePath> {
+    let copies =
+        changes.filter(|change| matches!(change.edit, PathEdit::Transfer { is_copy: true, .. }));
+    let mut sources = Vec::from_iter(copies.map(|change| &change.path));
+    // The plan refuses a copy of the root.
+    sources.retain(|path| !path.is_root());
+
+    // In the order of their names, the paths below a directory come directly after it.
+    sources.sort_by_cached_key(|path| path.names());
+    sources.dedup_by(|path, outer| path.starts_with(outer));
+    sources
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_below_another_source_is_not_listed() {
+        let copy = |path: &str| PathChange {
+            path: VolumePath::new(path.as_bytes()).unwrap(),
+            edit: PathEdit::Transfer {
+                to: VolumePath::new(b"copy").unwrap(),
+                is_copy: true,
+                overwrites: false,
+            },
+            conditions: RequestConditions::default(),
+        };
+        let changes = ["a/c/d", "a.b", "", "a", "b/c", "a", "a/c", "b/cd"].map(copy);
+        let sources = list_copy_sources(changes.iter());
+        let sources = Vec::from_iter(sources.iter().map(ToString::to_string));
+        assert_eq!(sources, ["a", "a.b", "b/c", "b/cd"]);
+    }
+}

@@ -27,7 +27,7 @@ use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{FileKind, XattrName};
 use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 
-use super::change::{PathChange, PathEdit, WriteAttributes, check_independent};
+use super::change::{PathChange, PathEdit, WriteAttributes, check_independent, list_copy_sources};
 use super::save::SavePlanner;
 use super::{PathRefusal, PathResult, is_reserved};
 use crate::error::VolumeError;
@@ -100,11 +100,8 @@ pub(super) fn edit_in(
     let changes = request.changes.iter().map(|(change, _)| change);
     let paths = changes.flat_map(|change| [&change.path].into_iter().chain(change.destination()));
     volume.settle(&paths.collect::<Vec<_>>())?;
-    for (change, _) in &request.changes {
-        if matches!(change.edit, PathEdit::Transfer { is_copy: true, .. }) && !change.path.is_root()
-        {
-            check_copy_source(volume, &change.path)?;
-        }
+    for source in list_copy_sources(request.changes.iter().map(|(change, _)| change)) {
+        check_copy_source(volume, source)?;
     }
 
     let source = volume.clone();
