@@ -148,6 +148,14 @@ fn sync_names_a_lost_file_and_succeeds_once_it_is_deleted() {
     rot(&node, &bytes);
     assert!(!node.try_cli(&["node", "scrub"]).status.success());
 
+    // The node must remember the damage without another read.
+    let node = node.stop().start();
+    let names_damage = || {
+        let check = node.try_cli(&["status", "--check", "--json"]);
+        String::from_utf8_lossy(&check.stdout).contains("content-damaged")
+    };
+    wait_until(LONG, names_damage, || node.log());
+
     let sync = node.try_cli(&["sync", "--timeout", "1s"]);
     let said = String::from_utf8_lossy(&sync.stderr);
     assert!(!sync.status.success(), "{said}");

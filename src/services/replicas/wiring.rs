@@ -208,6 +208,7 @@ impl ReplicaServices {
     pub fn start_volume_jobs(&self, jobs: &Jobs) {
         placement::start(&self.placement, jobs);
         self.levels.holds.start(jobs);
+        jobs.spawn_for("scrub-chunks", &self.scrub, scrub::check_chunks);
         let old_versions = &self.replication.old_versions;
         jobs.spawn_for("old-versions", old_versions, OldVersionFetcher::run);
         jobs.spawn_for("ordering", &self.ordering, OrderingService::run);

@@ -108,17 +108,22 @@ pub(super) fn is_damaged(volume: &Volume, head: &Oid) -> bool {
             .is_ok_and(|lacks| !lacks.is_empty())
 }
 
-/// Starts the jobs that verify and repair.
+/// Starts the jobs that verify and repair the repositories.
 pub(crate) fn start(service: &Arc<ScrubService>, jobs: &Jobs) {
-    jobs.spawn_for("scrub-chunks", service, check_chunks);
     jobs.spawn_for("scrub-packs", service, ScrubService::check_packs);
     jobs.spawn_for("repair-packs", service, ScrubService::repair_packs);
     jobs.spawn_for("scrub-history", service, ScrubService::check_histories);
 }
 
-async fn check_chunks(service: Arc<ScrubService>) {
+/// Verifies and repairs chunks. All volumes must be open when this job starts.
+pub(crate) async fn check_chunks(service: Arc<ScrubService>) {
     // The damage count per volume at the previous step, including damage found by ordinary reads.
     let mut found: BTreeMap<VolumeName, u64> = BTreeMap::new();
+    for volume in service.volumes.all() {
+        let failure = format!("volume {}: cannot look for earlier damage", volume.name());
+        let recall = service.blocking(move |this| Ok(this.recall_damage(&volume)?));
+        jobs::try_round(&failure, recall).await;
+    }
     loop {
         tokio::time::sleep(STEP_INTERVAL).await;
         for v in service.volumes.all() {
@@ -158,6 +163,20 @@ impl ScrubService {
         }
         done?;
         Ok(damage)
+    }
+
+    /// Resumes the repairs that the last run has left open, so that a restart does not turn the node green.
+    fn recall_damage(&self, v: &Arc<Volume>) -> VolumeResult<()> {
+        let large = v.large_files();
+        // Unlike `list_damaged`, this opens no container.
+        if large
+            .retained_files()
+            .iter()
+            .any(|head| large.is_damaged(head))
+        {
+            self.repair(v)?;
+        }
+        Ok(())
     }
 
     /// Repairs what an earlier run has found, and what was lost as a whole when the store was opened.
