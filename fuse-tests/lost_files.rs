@@ -254,6 +254,34 @@ fn a_member_leaves_only_after_the_other_has_replaced_a_damaged_loose_object() {
 
 #[needs::fuse]
 #[test]
+fn restore_puts_no_damaged_version_in_the_place_of_an_intact_one() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    node.write("photo", noise(1, 3 << 20));
+    sync(&node);
+    let node = node.stop().start();
+    node.write("photo", "retouched");
+    sync(&node);
+
+    let stopped = node.stop();
+    let pack = list_stored(&stopped.state, "git/objects", "pack")
+        .pop()
+        .unwrap();
+    let mut bytes = fs::read(&pack).unwrap();
+    bytes[1 << 20] ^= 1;
+    fs::remove_file(&pack).unwrap();
+    fs::write(&pack, bytes).unwrap();
+
+    let node = stopped.start();
+    let restore = node.try_cli(&["restore", "photo", "--at", "previous"]);
+    let said = String::from_utf8_lossy(&restore.stderr);
+    assert!(!restore.status.success(), "{said}");
+    assert!(said.contains("no connected node has"), "{said}");
+    assert_eq!(fs::read(node.at("photo")).unwrap(), b"retouched");
+}
+
+#[needs::fuse]
+#[test]
 fn the_list_of_losses_has_current_names_and_no_removed_volume() {
     let lab = TestCluster::new();
     let [first, second] = start_pair(&lab);

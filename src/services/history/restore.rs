@@ -1,7 +1,7 @@
 //! Serves `cellfs restore`, which commits no file whose content is gone or about to go.
 //!
-//! A first plan finds the large content that would come back. That content is held against expiry,
-//! and read here or on a member. The second plan leaves out what cannot be read, and is committed.
+//! A first plan finds the content that would come back. Large content is held against expiry, and all
+//! content is read here or on a member. The second plan leaves out what cannot be read, and is committed.
 //! Threads: a blocking thread of the runtime.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -69,6 +69,8 @@ struct RestorableContent {
     pointers: HashMap<Oid, Oid>,
     /// The entries that must not come back to their paths.
     barred: HashMap<EntryKey, SkipReason>,
+    /// The small content that is damaged, and that no member has repaired.
+    damaged: HashSet<Oid>,
     /// The verdicts on large content. `None` during the first plan.
     large: Option<LargeVerdicts>,
 }
@@ -89,7 +91,7 @@ impl RestorableContent {
         if matches!(volume.repo().has(&blob), Ok(false)) && self.past.bytes(&blob).is_err() {
             return Some(SkipReason::Expired);
         }
-        if self.read_pointer(entry).is_some() {
+        if self.damaged.contains(&blob) || self.read_pointer(entry).is_some() {
             return Some(SkipReason::Unavailable);
         }
 
@@ -217,6 +219,24 @@ fn list_large(plan: &RestorePlan) -> BTreeSet<Oid> {
         .iter()
         .filter(|change| change.kind() == Some(FileKind::Large));
     large.filter_map(|change| change.blob()).collect()
+}
+
+/// Reads the small files and links in the changes of a plan, and returns the blobs that cannot be read. A read of a
+/// damaged blob waits for its repair.
+fn list_damaged_blobs(volume: &Volume, plan: &RestorePlan) -> HashSet<Oid> {
+    let is_small = |kind: FileKind| kind.has_bytes() && kind != FileKind::Large;
+    let small = plan
+        .changes
+        .iter()
+        .filter(|change| change.kind().is_some_and(is_small));
+    let mut blobs: HashSet<Oid> = small.filter_map(|change| change.blob()).collect();
+
+    // A merged text may be in no pack. The plan stores it.
+    let repo = volume.repo();
+    blobs.retain(|blob| {
+        !matches!(repo.has(blob), Ok(false)) && repo.get(blob, ObjectKind::Blob).is_err()
+    });
+    blobs
 }
 
 /// Reads large content here, or has a member read it.
@@ -367,6 +387,7 @@ impl HistoryService {
             past,
             barred,
             pointers: HashMap::new(),
+            damaged: HashSet::new(),
             large: None,
         };
         content.follow_pointers(self, &path)?;
@@ -420,6 +441,7 @@ impl HistoryService {
             await_closed_store(&volume, &store)?;
         }
         let (_holds, verdicts) = self.secure_large(&volume, list_large(&trial))?;
+        content.damaged = list_damaged_blobs(&volume, &trial);
         drop(trial);
         content.large = Some(verdicts);
         let made = volume.apply_changes_at(&request.of.path, move |view, stage, mint| {
