@@ -126,14 +126,17 @@ fn print_scrub_reports(args: &OutputArgs, done: &[VolumeScrubReport]) -> Command
     for report in done.iter().filter(|report| report.damaged_packs > 0) {
         print_line(format!(
             "volume {}: damaged packs of small files and history: {} found, {} repaired",
-            report.volume, report.damaged_packs, report.repaired_packs
+            names.of(&report.volume),
+            report.damaged_packs,
+            report.repaired_packs
         ))?;
     }
     for report in done {
         if let found @ 1.. = report.fetched_objects + report.missing_objects {
             print_line(format!(
                 "volume {}: lost objects of small files and history: {found} found, {} fetched again",
-                report.volume, report.fetched_objects
+                names.of(&report.volume),
+                report.fetched_objects
             ))?;
         }
     }

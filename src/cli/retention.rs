@@ -12,6 +12,7 @@ use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{TextTable, confirm, format_time, or_text, print_line, print_names};
+use super::volumes::VolumeNames;
 
 const WHOLE_POLICY: &str =
     "The flags of one command are the whole policy: omitted flags keep nothing.
@@ -92,15 +93,18 @@ pub(super) fn run(args: &RetentionArgs) -> CommandResult<()> {
         keep_omitted_parts(args, &mut request)?;
     }
 
+    let names = VolumeNames::ask(&mut args.show.connect()?);
     let may_expire = matches!(request.change, Some(PolicyChange::Set(_))) && !args.dry_run;
     if may_expire && !args.yes && io::stdin().is_terminal() {
         let trial = RetentionCommand {
             dry_run: true,
             ..request.clone()
         };
-        confirm_loss(&args.show.call(&trial)?)?;
+        confirm_loss(&args.show.call(&trial)?, &names)?;
     }
-    args.show.print(&args.show.call(&request)?, print_report)
+    let report = args.show.call(&request)?;
+    args.show
+        .print(&report, |report| print_report(report, &names))
 }
 
 /// Completes a request with the parts of the current policy that no flag names.
@@ -149,7 +153,7 @@ fn describe_loss(loss: &PolicyLoss) -> Option<String> {
 }
 
 /// Asks the user if the dry run `trial` shows a loss.
-fn confirm_loss(trial: &RetentionReport) -> CommandResult<()> {
+fn confirm_loss(trial: &RetentionReport, names: &VolumeNames) -> CommandResult<()> {
     // A node of an earlier release does not compare the policies, so all expired content counts.
     let loss = trial.loss.unwrap_or_else(|| PolicyLoss {
         versions: trial.expired.versions,
@@ -167,7 +171,7 @@ fn confirm_loss(trial: &RetentionReport) -> CommandResult<()> {
         "The new policy of volume {} expires content that the current policy keeps: {loss}.\n\
          Omitted flags keep nothing, and every node deletes expired content for good.\n\
          Set the policy?",
-        trial.volume
+        names.of(&trial.volume)
     );
     if confirm(&question) {
         return Ok(());
@@ -175,7 +179,7 @@ fn confirm_loss(trial: &RetentionReport) -> CommandResult<()> {
     Err(CommandError::failed("the policy was not changed").hint("answer y, or add --yes"))
 }
 
-fn print_report(report: &RetentionReport) -> CommandResult<()> {
+fn print_report(report: &RetentionReport, names: &VolumeNames) -> CommandResult<()> {
     let mut policy = report
         .policy
         .map_or_else(|| "--keep-all".to_owned(), |policy| policy.to_string());
@@ -187,7 +191,8 @@ fn print_report(report: &RetentionReport) -> CommandResult<()> {
     }
 
     let note = or_text(report.dry_run.then_some(" (dry run, not set)"), "");
-    print_line(format!("volume {}: {policy}{note}", report.volume))?;
+    let name = names.of(&report.volume);
+    print_line(format!("volume {name}: {policy}{note}"))?;
     if let Some(loss) = report.loss.as_ref().and_then(describe_loss) {
         print_line(if report.dry_run {
             format!("would expire content that the current policy keeps: {loss}")
