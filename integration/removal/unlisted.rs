@@ -13,7 +13,9 @@ use cellfs_volume::removal::LocalHistoryPlan;
 use cellfs_volume::removal::{PurgePlan, PurgeSelection};
 use harness::git;
 
-use crate::local_cell::{FileTexts, LocalCell, ROOT_USER, missing_objects, visible_refs};
+use crate::local_cell::{
+    FileTexts, LocalCell, ROOT_USER, missing_objects, open_for_writing, visible_refs,
+};
 
 const SECRET: &str = "hunter2\n";
 
@@ -417,4 +419,38 @@ fn document_that_is_moved_over_a_listed_file_stays() {
         assert_eq!([SECRET, "essay\n"].map(|text| copies(&cell, text)), [0, 2]);
         assert_eq!(named(&cell)[0], holder);
     }
+}
+
+#[test]
+fn document_that_is_edited_while_its_directory_takes_the_purged_path_stays() {
+    let cell = cell_with_key();
+    cell.write(0, "site/config", Some("port=1\n"));
+    cell.write(0, "next/config", Some("a thesis\n"));
+    cell.spread(0);
+    purge(&cell, 0, "site", None);
+
+    // One commit must have all steps.
+    let folder = cell.folder(1);
+    let exchange = cell.nodes[1].while_quiescent(move || {
+        let find = |dir, name: &[u8]| folder.lookup(dir, name).unwrap().expect("an entry").ino;
+        let thesis = find(find(ROOT_INO, b"next"), b"config");
+        open_for_writing(&folder, thesis, false);
+        folder.write(thesis, 9, b"more work\n").expect("written");
+        folder.release(thesis, true);
+
+        let site = find(ROOT_INO, b"site");
+        folder.unlink(site, b"config").expect("removed");
+        folder.rmdir(ROOT_INO, b"site").expect("removed");
+        let [from, to] = [b"next", b"site"].map(|name| RawFolderName::new(ROOT_INO, name));
+        let renamed = folder.rename(from, to, RenameMode::Replace);
+        renamed.expect("renamed");
+    });
+    exchange.expect("a worker");
+    cell.nodes[1].flush_all().expect("committed");
+    reunite(&cell);
+
+    let current = cell.folder_files(0).remove("site/config");
+    assert_eq!(current.as_deref(), Some("a thesis\nmore work\n"));
+    assert_eq!(copies(&cell, "port=1\n"), 0);
+    assert_eq!(named(&cell)[0], "site/config");
 }

@@ -9,7 +9,8 @@ use cellfs_base::path::VolumePath;
 use cellfs_model::record::commit::{self, has_seen, join_seen};
 use cellfs_model::record::git_tree::{self, GITLINK};
 use cellfs_model::record::model::Record;
-use cellfs_model::record::{RecordResult, conflict, git_commit, trie};
+use cellfs_model::record::state::RecordState;
+use cellfs_model::record::{RecordResult, RecordStore, conflict, git_commit, trie};
 use cellfs_storage::git::objects::ObjectStore;
 
 use crate::VolumeResult;
@@ -46,6 +47,19 @@ pub(in crate::removal) fn is_within(path: &VolumePath, target: &VolumePath) -> b
 pub(super) fn is_temporary(path: &VolumePath) -> bool {
     let name = path.names().pop();
     name.is_some_and(|name| is_unfinished_name(name.as_bytes()))
+}
+
+/// Returns the stored path of each name of a file.
+fn list_paths(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    record: &Record,
+) -> RecordResult<Vec<VolumePath>> {
+    let mut paths = Vec::new();
+    for entry in state.name_entries(src, record)? {
+        paths.push(path_of(src, state, entry.parent)?.join(&entry.name));
+    }
+    Ok(paths)
 }
 
 /// Compares two trees. Without `old`, every wanted blob of `new` counts as added.
@@ -185,22 +199,31 @@ impl HistoryRemover {
         let mut places = Vec::new();
         for late in &walk.passed {
             let parent = late.frontier.first().map(|id| commit::state_of(objs, id));
-            let before = parent.transpose()?.map_or(empty, |parent| parent.ids);
-            src.visit_changed([before, late.state.ids], |_, _, record| {
+            let parent = parent.transpose()?;
+            let before = parent.as_ref().map_or(empty, |parent| parent.ids);
+            src.visit_changed([before, late.state.ids], |_, earlier, record| {
                 let Some(record) = record else { return Ok(()) };
-                let mut locations = record.location.iter();
-                if !locations.any(|location| location.stamp.dot() == late.stamp.dot()) {
+                let mut blobs = Vec::new();
+                for (kind, blob) in contents_of(record) {
+                    blobs.push(git_blob(objs, kind, blob)?);
+                }
+                blobs.retain(|blob| wanted.contains(blob));
+                if blobs.is_empty() {
                     return Ok(());
                 }
-                for (kind, blob) in contents_of(record) {
-                    let blob = git_blob(objs, kind, blob)?;
-                    if !wanted.contains(&blob) {
-                        continue;
-                    }
-                    for entry in late.state.name_entries(src, record)? {
-                        let dir = path_of(src, &late.state, entry.parent)?;
-                        places.push((dir.join(&entry.name), blob));
-                    }
+
+                let mut paths = list_paths(src, &late.state, record)?;
+                let mut locations = record.location.iter();
+                if !locations.any(|location| location.stamp.dot() == late.stamp.dot()) {
+                    // The file has kept its directory, but that directory may have moved.
+                    let Some((parent, earlier)) = parent.as_ref().zip(earlier) else {
+                        return Ok(());
+                    };
+                    let former = list_paths(src, parent, earlier)?;
+                    paths.retain(|path| !former.contains(path));
+                }
+                for blob in blobs {
+                    places.extend(paths.iter().map(|path| (path.clone(), blob)));
                 }
                 Ok(())
             })?;
