@@ -56,7 +56,7 @@ pub(crate) enum FetchError {
     #[error("the peer has yet to merge a cut or purge of the history")]
     Outdated,
     #[error("{0}")]
-    Incoming(#[from] IncomingError),
+    Incoming(IncomingError),
     #[error("{0}")]
     Exchange(#[from] ExchangeError),
     #[error("{0}")]
@@ -71,7 +71,16 @@ impl From<StreamError> for FetchError {
             // The spool of a fetch that does not fit would only keep the disk full.
             StreamError::Interrupted(error) if is_disk_full(&error) => Self::NoRoom(error),
             StreamError::Interrupted(error) => Self::Io(error),
-            StreamError::Invalid(error) => Self::Incoming(error),
+            StreamError::Invalid(error) => error.into(),
+        }
+    }
+}
+
+impl From<IncomingError> for FetchError {
+    fn from(error: IncomingError) -> Self {
+        match error {
+            IncomingError::Io(error) if is_disk_full(&error) => Self::NoRoom(error),
+            other => Self::Incoming(other),
         }
     }
 }
