@@ -153,7 +153,7 @@ fn print_fact(label: &str, text: impl Display) -> CommandResult<()> {
 }
 
 fn print_conflicts(client: &mut ControlClient, status: &NodeStatus) -> CommandResult<()> {
-    for VolumeStatus { name, .. } in &status.volumes {
+    for VolumeStatus { name, .. } in status.volumes.iter().filter(|volume| !volume.incomplete) {
         let count_only = ConflictsCommand {
             volume: name.parse().ok(),
             skip: u64::MAX,

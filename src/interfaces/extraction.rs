@@ -24,6 +24,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::{HistoryTip, VolumeHistory};
 use cellfs_services::backups::list_renamed_volumes;
+use cellfs_services::members::standing::NodeStanding;
 use cellfs_services::volumes::awaited::{AwaitedMarks, NotReceived};
 use cellfs_services::volumes::content_disk::ContentDisk;
 use cellfs_volume::fs::history_tip;
@@ -137,7 +138,7 @@ pub fn extract(
     let chosen = choose_volume(id.or(name), &volumes);
     let wanted = chosen.as_ref().ok().or(name);
     if let Some(wanted) = wanted {
-        require_receipt(options.state, wanted, node.as_ref())?;
+        require_receipt(options.state, wanted, node.as_ref(), &mut report)?;
     }
     let name = chosen?;
     if named.is_none() && volumes.len() > 1 {
@@ -196,19 +197,33 @@ fn require_receipt(
     state: &Path,
     volume: &VolumeName,
     node: Option<&RunningNodeLink>,
+    report: &mut ExtractionReport,
 ) -> CommandResult<()> {
-    let Some(node) = node else {
-        if AwaitedMarks(state).includes(volume)? {
-            let hint = "start the node, and wait until `cellfs status` no longer calls the volume incomplete";
-            return Err(CommandError::from(NotReceived(volume.clone())).hint(hint));
+    if let Some(node) = node {
+        if node.await_receipt()? {
+            return Ok(());
         }
-        return Ok(());
-    };
-    if node.await_receipt()? {
-        Ok(())
-    } else {
-        Err(NotReceived(volume.clone()).into())
+        return Err(NotReceived(volume.clone()).into());
     }
+    if !AwaitedMarks(state).includes(volume)? {
+        return Ok(());
+    }
+
+    let standing = NodeStanding::read(state);
+    if standing.has_other_members() {
+        let hint =
+            "start the node, and wait until `cellfs status` no longer calls the volume incomplete";
+        return Err(CommandError::from(NotReceived(volume.clone())).hint(hint));
+    }
+    // No member can complete the volume, and the export may be the only way to this node's own files.
+    if standing.membership().is_some() {
+        report
+            .add_note("this node has not finished its last join, so other machines may have more");
+    } else {
+        let reason = "the node had not received this volume yet; export from another node, or from a later backup";
+        report.problems.push(ExtractionRemark::new(None, reason));
+    }
+    Ok(())
 }
 
 /// Notes the stores that the extraction has as a mixture, with the revisions that have them whole.

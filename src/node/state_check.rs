@@ -13,7 +13,9 @@ use cellfs_base::state_origin::StateOrigin;
 use cellfs_base::stop_record::StopRecord;
 use cellfs_base::{durable, state_text, tasks};
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::members::standing::NodeStanding;
 use cellfs_services::ordering::{distrust_log, replace_lost_log};
+use cellfs_services::volumes::awaited::AwaitedMarks;
 use cellfs_volume::removal::repair_shallow_file;
 use cellfs_volume::state_files::expected::{self, LostFile, NodeActivity};
 use cellfs_volume::state_files::{
@@ -24,13 +26,19 @@ use cellfs_volume::state_files::{
 /// The time after which a new file is in the list of expected files.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(5);
 
-/// Lists the journals of volumes with commits that have no byte left. A crash can leave an empty segment, but only
-/// beside an older one, or in a volume without commits.
+/// Lists the journals that have no byte left. A crash can leave an empty segment, but only beside an older one, or in a
+/// volume without commits. A volume that was once open has a segment, even if it has lost its commits too.
 fn list_emptied_journals(state: &Path) -> Vec<PathBuf> {
+    let to_journal = |file: &PathBuf| PathBuf::from_iter(file.iter().take(2)).join("journal");
+    let segments = JOURNALS.list_in(state);
+    let mut volumes = expected::list_volumes(state);
+    volumes.retain(|dir| state.join(dir).is_dir());
+    let mut journals = BTreeSet::from_iter(volumes.iter().map(to_journal));
+    journals.retain(|journal| !segments.iter().any(|segment| segment.starts_with(journal)));
+
     let packs = list_paths(state, "volumes/*/git/objects/pack/*");
-    let to_journal = |pack: &PathBuf| PathBuf::from_iter(pack.iter().take(2)).join("journal");
-    let mut journals = BTreeSet::from_iter(packs.iter().map(to_journal));
-    for segment in JOURNALS.list_in(state) {
+    journals.extend(packs.iter().map(to_journal));
+    for segment in segments {
         if state
             .join(&segment)
             .metadata()
@@ -40,6 +48,18 @@ fn list_emptied_journals(state: &Path) -> Vec<PathBuf> {
         }
     }
     journals.into_iter().collect()
+}
+
+/// Lets the node wait for each volume whose whole directory has gone, if other members can send it.
+fn await_lost_volumes(state: &Path) -> io::Result<()> {
+    let mut lost = expected::list_volumes(state);
+    lost.retain(|dir| !state.join(dir).is_dir());
+    if lost.is_empty() || !NodeStanding::read(state).has_other_members() {
+        return Ok(());
+    }
+    let to_id = |dir: &PathBuf| dir.file_name()?.to_str()?.parse().ok();
+    let mut ids = lost.iter().filter_map(to_id);
+    ids.try_for_each(|id| AwaitedMarks(state).mark(&id))
 }
 
 /// Gives each pack without an index, and each index without a pack, an empty partner. The pair is then repaired like
@@ -228,6 +248,8 @@ fn check_for_losses(state: &Path, activity: NodeActivity) -> io::Result<Vec<Lost
         }
     }
 
+    await_lost_volumes(state)?;
+
     // The start itself replaces some files, so the list begins anew once the node runs.
     if needed.is_empty() {
         expected::remove(state)?;
@@ -346,6 +368,22 @@ mod tests {
             check(dir.path()).unwrap();
             assert_eq!(dir.path().join("damaged").exists(), is_noted);
         }
+    }
+
+    #[test]
+    fn a_journal_that_is_lost_with_all_packs_is_damage_also_after_a_crash() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = dir.path();
+        let segment = state.join("volumes/cell/journal/1.log");
+        for path in [&state.join("volumes/cell/git/config"), &segment] {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "1").unwrap();
+        }
+        expected::renew(state, NodeActivity::Running).unwrap();
+        fs::remove_file(segment).unwrap();
+        check(state).unwrap();
+        let notes = DamageNotes::in_dir(state).list_warnings();
+        assert!(matches!(&notes[..], [note] if note.contains("journal is empty")));
     }
 
     #[test]

@@ -203,6 +203,7 @@ impl BackupService {
         );
         Ok(SavedVolume {
             name: self.volumes.name_of(volume.name()),
+            is_awaited: self.volumes.is_awaited(volume.name()),
             heads: volume.view().head_ids(),
             files,
             finished_purges: list_finished_purges(volume)?,

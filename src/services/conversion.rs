@@ -125,7 +125,7 @@ impl ConversionService {
         command: ConvertCommand,
         progress: ProgressSender<ConversionReport>,
     ) -> CommandResult<ConversionReport> {
-        let volume = self.volumes.require(command.of.volume.clone())?;
+        let volume = self.volumes.require_received(command.of.volume.clone())?;
         self.check_volume(&volume)?;
         let (mut report, mut files) = self.plan(&volume, &command).await?;
         if command.extent != ConversionExtent::RuleOnly && !files.is_empty() && !command.force {

@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::damage::hash_small_files;
 use super::rules::SavedRules;
+use crate::volumes::awaited::AwaitedMarks;
 
 const FILE_FORMAT: StateFormat = StateFormat::new(format::BACKUPS);
 const DIR_NAME: &str = "backups";
@@ -53,6 +54,9 @@ pub(super) struct SavedVolume {
     #[serde(with = "oid_list")]
     pub(super) finished_purges: BTreeSet<Oid>,
     pub(super) policy: Option<RetentionPolicy>,
+    /// Whether the node had yet to receive the volume. The backup has a mark for that, as a state directory does.
+    #[serde(skip)]
+    pub(super) is_awaited: bool,
 }
 
 /// The description of a backup.
@@ -246,6 +250,9 @@ impl BackupDir {
                 target.chunks = self.state.join(content_dir::LINK).join(&on_second_disk);
             }
 
+            if saved.is_awaited {
+                AwaitedMarks(&dir).mark(id)?;
+            }
             saved.heads = copy_volume(&volume, &target)?;
             if target.chunks != own_chunks && target.chunks.exists() {
                 // The link leads through that of the state directory, so that both disks can move.

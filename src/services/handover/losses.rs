@@ -83,7 +83,10 @@ impl LossFinder {
                 report
             }
         };
-        for line in lost_history {
+        for line in lost_history
+            .into_iter()
+            .chain(self.list_unreceived(subject))
+        {
             report.add(|| line);
         }
         let mut away = self.members.others();
@@ -135,6 +138,31 @@ impl LossFinder {
             )
         };
         damaged.iter().map(describe).collect()
+    }
+
+    /// Names the volumes that this node has not received, and that only `subject` could still send.
+    fn list_unreceived(&self, subject: NodeId) -> Vec<String> {
+        if subject == self.members.id() {
+            return Vec::new();
+        }
+        let connected = self.members.connected();
+        let is_only_source = |id: &VolumeName| {
+            let mut others = connected.iter().filter(|other| **other != subject);
+            self.roles.hosts_volume(subject, id)
+                && !others.any(|other| self.roles.hosts_volume(*other, id))
+        };
+        let mut awaited = self.volumes.list_expected();
+        awaited.retain(|id| self.volumes.is_awaited(id) && is_only_source(id));
+
+        let holder = self.members.name_of(subject);
+        let describe = |id: &VolumeName| {
+            format!(
+                "volume {}: all its files and history, which this node has not received yet. To save them, let {holder} \
+                 run until `cellfs status` here no longer calls the volume incomplete",
+                self.volumes.name_of(id)
+            )
+        };
+        awaited.iter().map(describe).collect()
     }
 
     /// Names the content of a volume that survives `subject`, but on only one reachable member.

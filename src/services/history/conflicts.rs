@@ -135,7 +135,7 @@ impl HistoryService {
     }
 
     pub(crate) fn resolve(&self, what: ResolveCommand) -> CommandResult<ChangeReport> {
-        let v = self.volumes.require(what.of.volume.clone())?;
+        let v = self.volumes.require_received(what.of.volume.clone())?;
         let history = self.volumes.history(&v);
         let path = what.of.path.clone();
         v.flush_for_command(&path)?;
@@ -231,7 +231,7 @@ impl HistoryService {
     }
 
     pub(crate) fn checkout(&self, what: &PathRequest) -> CommandResult<ConflictCheckout> {
-        let v = self.volumes.require(what.volume.clone())?;
+        let v = self.volumes.require_received(what.volume.clone())?;
         let history = self.volumes.history(&v);
         let now = history_tip(&v.settled_view(&what.path));
         let conflict: ConflictReport = convert_via_json(&history.conflict(&now, &what.path)?)?;

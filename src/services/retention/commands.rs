@@ -161,6 +161,10 @@ impl RetentionService {
         request: RetentionCommand,
     ) -> CommandResult<RetentionReport> {
         let volume = self.volumes.require(request.volume)?;
+        // Without the history, the node cannot tell what the policy would expire.
+        if matches!(request.change, Some(PolicyChange::Set(_))) {
+            self.volumes.await_receipt(volume.name()).await?;
+        }
         let setting = match request.change {
             None => self.inventory.stored_policy(volume.name()),
             Some(PolicyChange::KeepAll) => None,

@@ -94,6 +94,14 @@ pub fn is_outdated(state: &Path) -> bool {
     read_time(FILE_NAME) < read_time("lock")
 }
 
+/// Lists the directories of the volumes that have files in the list, whether or not they still exist.
+#[must_use]
+pub fn list_volumes(state: &Path) -> BTreeSet<PathBuf> {
+    let files = read(state).into_iter();
+    let of_volumes = files.filter(|path| path.starts_with("volumes"));
+    BTreeSet::from_iter(of_volumes.map(|path| path.iter().take(2).collect()))
+}
+
 /// Returns the directory with which a file may go. People remove a membership or a volume to begin it afresh, and a
 /// second disk may be absent.
 fn find_unit(path: &Path, declared: &DeclaredFile) -> PathBuf {

@@ -102,7 +102,7 @@ pub const STATE_FILES: &[DeclaredFile] = &[
     file("awaited/.list", Mark, Repaired, "the mark that the list of volumes has not arrived")
         .if_lost(LossAnswer::CountsAsDamage).transient(),
     file("awaited/*", Mark, Repaired, "the mark that a volume has not arrived")
-        .if_lost(LossAnswer::CountsAsDamage).transient(),
+        .if_lost(LossAnswer::CountsAsDamage).transient().backed_up(),
 
     // What people have set.
     file("remembered.toml", Plain, Noted, "the settings of cellfs config").if_lost(LossAnswer::Refused),

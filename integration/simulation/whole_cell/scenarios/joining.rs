@@ -34,7 +34,12 @@ fn assert_withheld(cell: &Cell, node: Node) {
         let answer = ask(cell, node, method, route);
         assert!(answer.contains("HTTP 503"), "{method} {route}: {answer}");
     }
-    for words in [&["log"][..], &["deleted"], &["purge", "old/1", "--dry-run"]] {
+    for words in [
+        &["log"][..],
+        &["deleted"],
+        &["purge", "old/1", "--dry-run"],
+        &["volume", "retention", "--keep-within", "1s", "--dry-run"],
+    ] {
         let said = cell.run(node, words).text();
         assert!(said.contains("has not received"), "{words:?}: {said}");
     }

@@ -55,6 +55,13 @@ impl NodeStanding {
             _ => None,
         }
     }
+
+    /// Returns whether the node is one of several members of a cell.
+    #[must_use]
+    pub fn has_other_members(&self) -> bool {
+        self.membership()
+            .is_some_and(|cell| cell.is_member && !cell.others.is_empty())
+    }
 }
 
 /// Lists the ids of the volumes that have, or may have, files, history or objects.

@@ -65,11 +65,16 @@ impl AwaitedMarks<'_> {
         }
     }
 
+    /// Marks a volume whose history this state directory lacks.
+    pub fn mark(self, id: &VolumeName) -> io::Result<()> {
+        self.add(id.as_str())
+    }
+
     /// Marks the list of volumes and each stored volume, before the node becomes a member of a cell.
     pub fn begin_join(self) -> io::Result<()> {
         self.add(LIST_MARK)?;
         let stored = list_names(&self.0.join("volumes"))?;
-        stored.iter().try_for_each(|id| self.add(id.as_str()))
+        stored.iter().try_for_each(|id| self.mark(id))
     }
 
     /// Removes all marks, because the node begins a cell with what it has.
@@ -159,6 +164,11 @@ impl AwaitedVolumes {
         lock(&self.current).volumes.contains(id)
     }
 
+    /// Lists the volumes that have a mark of their own.
+    pub(super) fn list_marked(&self) -> BTreeSet<VolumeName> {
+        lock(&self.current).volumes.clone()
+    }
+
     /// Waits until `condition` holds. Looks again after each change of the marks, and when a volume opens.
     pub async fn until(&self, condition: impl Fn() -> bool) {
         local_wait::until(&self.changed, condition).await;
@@ -190,7 +200,7 @@ impl AwaitedVolumes {
 
     /// Marks a volume that is about to be opened without its history. Blocking.
     pub(super) fn mark(&self, id: &VolumeName) -> io::Result<()> {
-        AwaitedMarks(&self.state_dir).add(id.as_str())?;
+        AwaitedMarks(&self.state_dir).mark(id)?;
         self.update(|state| _ = state.volumes.insert(id.clone()));
         Ok(())
     }
@@ -223,7 +233,12 @@ impl VolumeService {
             return self.awaited.is_marked(id);
         }
         let has_failed = self.open_failures().contains_key(id);
-        !has_failed && self.stores(id) && (self.is_created(id) || self.has_gossiped_heads(id))
+        !has_failed && self.stores(id) && self.is_known(id)
+    }
+
+    /// Returns whether this node has heard of a volume, or has had it.
+    fn is_known(&self, id: &VolumeName) -> bool {
+        self.is_created(id) || self.awaited.is_marked(id) || self.has_gossiped_heads(id)
     }
 
     /// Waits briefly until this node has received a volume.
@@ -282,8 +297,7 @@ impl VolumeService {
         let folders = KnownFolders::of(&self.options.state).read();
         // The first volume of a cell has no record of its creation.
         id.as_str() == config::VOLUME
-            || self.is_created(id)
-            || self.has_gossiped_heads(id)
+            || self.is_known(id)
             || folders.is_ok_and(|folders| folders.iter().any(|folder| folder.volume == *id))
     }
 

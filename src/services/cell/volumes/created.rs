@@ -57,6 +57,8 @@ impl VolumeService {
         let mut names: BTreeSet<_> = created.filter_map(|(name, _)| name.parse().ok()).collect();
         // Release 0.1.0 records only the choice of hosts.
         names.extend(self.roles.restricted_volumes());
+        // A volume that a push or a folder has begun has no record, and the node may have lost its directory.
+        names.extend(self.awaited.list_marked());
         names.retain(|name| {
             let is_damaged = self.open_failures().contains_key(name);
             !is_damaged && self.get(name).is_none() && self.stores(name)

@@ -293,6 +293,10 @@ impl LevelService {
         self.blocking(move |this| {
             // The mark goes after the heads have come, so it must be read before them.
             let is_awaited = path.is_root() && this.volumes.lacks_first_state(&volume);
+            // An answer without heads would say that the volume is empty.
+            if let Some(failure) = this.volumes.open_failures().get(&volume) {
+                return Err(CommandError::failed(failure));
+            }
             let volume = this.volumes.get(&volume);
             let found = volume.map(|v| this.read_version(&v, &path));
             let found = found.transpose().map_err(CommandError::failed)?;
