@@ -72,6 +72,11 @@ fn the_own_trash_follows_its_user_and_no_other_does() {
         "LC_ALL=C ls -A | xargs",
         &format!(".Trash-1234 .Trash-{USER} his"),
     );
+    let export = lab.mount_point("export");
+    chown(&export, Some(USER), Some(USER)).unwrap();
+    let target = export.display().to_string();
+    laptop.user.cellfs(&["volume", "export", &target]);
+    assert!(export.join(format!(".Trash-{USER}/files/b")).exists());
     assert_eq!(
         laptop.sh("ls .Trash-1234 .Trash-0 2>/dev/null | wc -l || true"),
         "0"

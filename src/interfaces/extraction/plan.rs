@@ -21,6 +21,7 @@ use cellfs_model::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapsh
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::model::{FileKind, XattrName};
 use cellfs_model::record::{RecordStore, git_commit};
+use cellfs_volume::fs::own_trash::TrashNames;
 use cellfs_volume::inodes::inode::InodeContent;
 use cellfs_volume::recovery::offline::OfflineVolume;
 use rustix::fs::FileType;
@@ -138,6 +139,22 @@ struct ExtractionPlanner<'a> {
 
 fn name_of(stored: &Path) -> &[u8] {
     stored.file_name().unwrap_or_default().as_bytes()
+}
+
+/// Gives the trash of the node's user the name that it has in that user's folder.
+fn rename_own_trash(children: &mut [(EntryName, UnvisitedEntry)], trash: &TrashNames) {
+    if children.iter().any(|(name, _)| *name == trash.shown) {
+        return;
+    }
+    for (name, entry) in children {
+        if let UnvisitedEntry::Replicated(entry) = entry
+            && *name == trash.stored
+            && entry.kind == FileKind::Dir
+            && entry.uid.is_none()
+        {
+            name.clone_from(&trash.shown);
+        }
+    }
 }
 
 /// Returns the items of a snapshot of the volume in `dir`, and adds what cannot be listed to the
@@ -366,6 +383,10 @@ impl ExtractionPlanner<'_> {
         children.extend(
             replicated.map(|entry| (entry.name.clone(), UnvisitedEntry::Replicated(entry))),
         );
+        if let Some(trash) = TrashNames::new(path.as_bytes(), self.default_owner.0) {
+            rename_own_trash(&mut children, &trash);
+        }
+
         let mut taken = BTreeSet::new();
         let mut queued = Vec::new();
         for (name, entry) in children {

@@ -25,9 +25,29 @@ use crate::inodes::inode_table::InodeTable;
 const SHARED_TRASH: &[u8] = b".Trash";
 
 /// The two names of the own trash in one directory.
-struct TrashNames {
-    stored: EntryName,
-    shown: EntryName,
+#[derive(Debug)]
+pub struct TrashNames {
+    /// The name in the volume.
+    pub stored: EntryName,
+    /// The name that the user's programs look for.
+    pub shown: EntryName,
+}
+
+impl TrashNames {
+    /// Returns the names for the user `uid` in the directory at `dir`, if a trash can be there and the names differ.
+    #[must_use]
+    pub fn new(dir: &[u8], uid: u32) -> Option<Self> {
+        let prefix = match dir {
+            _ if uid == 0 => return None,
+            b"" => ".Trash-",
+            SHARED_TRASH => "",
+            _ => return None,
+        };
+        Some(Self {
+            stored: EntryName::new(format!("{prefix}0")).ok()?,
+            shown: EntryName::new(format!("{prefix}{uid}")).ok()?,
+        })
+    }
 }
 
 /// Translates between the names of the own trash in one mount.
@@ -79,20 +99,12 @@ impl OwnTrash<'_> {
     /// Returns the names that the own trash would have in a directory, if it can be there and they differ.
     fn names_in(self, dir: InodeNumber) -> Option<TrashNames> {
         let uid = self.0.owner.uid;
-        if uid == 0 {
-            return None;
+        if uid == 0 || dir == ROOT_INO {
+            return TrashNames::new(b"", uid);
         }
-        let prefix = if dir == ROOT_INO {
-            ".Trash-"
-        } else {
-            let table = self.0.volume.lock();
-            let (parent, name) = table.inodes.get(&dir)?.place.as_ref()?;
-            (*parent == ROOT_INO && name.as_bytes() == SHARED_TRASH).then_some("")?
-        };
-        Some(TrashNames {
-            stored: EntryName::new(format!("{prefix}0")).ok()?,
-            shown: EntryName::new(format!("{prefix}{uid}")).ok()?,
-        })
+        let table = self.0.volume.lock();
+        let (parent, name) = table.inodes.get(&dir)?.place.as_ref()?;
+        TrashNames::new(name.as_bytes(), uid).filter(|_| *parent == ROOT_INO)
     }
 
     /// Returns whether a name can be one of the two. It spares all other names the lock.
