@@ -157,6 +157,8 @@ fn a_volume_without_a_record_is_awaited_after_its_directory_has_gone() {
     let stopped = loser.stop();
     fs::remove_dir_all(stopped.state.join("volumes/docs")).unwrap();
     let loser = stopped.start();
+    // A new member knows nothing of the volume, which does not make it empty.
+    let _newcomer = lab.node("n3").join(&loser.invite(1)).start();
     let refusal = list_by_http(&loser, "docs");
     assert!(refusal.ends_with("503"), "{refusal}");
 

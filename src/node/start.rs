@@ -112,7 +112,7 @@ fn run_inner(
         on_start,
     ));
     runtime.shutdown_timeout(Duration::from_secs(2));
-    let former_copies = done?;
+    let former_copies = done.inspect_err(|failure| state_check::record_failure(&state, failure))?;
     if former_copies.is_empty() {
         state_check::record_stop(&state);
         return Ok(());

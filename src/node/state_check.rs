@@ -59,7 +59,7 @@ fn await_lost_volumes(state: &Path) -> io::Result<()> {
     }
     let to_id = |dir: &PathBuf| dir.file_name()?.to_str()?.parse().ok();
     let mut ids = lost.iter().filter_map(to_id);
-    ids.try_for_each(|id| AwaitedMarks(state).mark(&id))
+    ids.try_for_each(|id| AwaitedMarks(state).mark_lost(&id))
 }
 
 /// Gives each pack without an index, and each index without a pack, an empty partner. The pair is then repaired like
@@ -120,6 +120,19 @@ pub(super) fn record_stop(state: &Path) {
     let paths = recorded.flat_map(|file| file.list_in(state));
     if let Err(error) = StopRecord::write(state, paths.collect()) {
         tracing::warn!(%error, "cannot record the clean stop, so the next start treats it as a crash");
+    }
+}
+
+/// Lists the files again after a start that has failed, so that the next start still misses a lost one. Blocking.
+pub(super) fn record_failure(state: &Path, failure: &CommandError) {
+    if state.join(expected::FILE_NAME).exists() {
+        return;
+    }
+    let mut paths = expected::list_present(state, NodeActivity::Running);
+    // The remedy for a damaged file is often to remove it.
+    paths.retain(|path| !failure.what.contains(&*state.join(path).to_string_lossy()));
+    if let Err(error) = expected::write(state, &paths) {
+        tracing::warn!(%error, "cannot list the state files, so the next start may not notice a lost one");
     }
 }
 
@@ -254,8 +267,9 @@ fn check_for_losses(state: &Path, activity: NodeActivity) -> io::Result<Vec<Lost
     if needed.is_empty() {
         expected::remove(state)?;
     } else {
-        let paths = needed.iter().map(|file| file.path.clone());
-        expected::write(state, &paths.collect())?;
+        let mut paths = expected::list_present(state, NodeActivity::Running);
+        paths.extend(needed.iter().map(|file| file.path.clone()));
+        expected::write(state, &paths)?;
     }
     Ok(needed)
 }
@@ -328,6 +342,22 @@ mod tests {
         check(state).unwrap();
         let notes = DamageNotes::in_dir(state).list_warnings();
         assert!(matches!(&notes[..], [note] if note.contains("tags is missing")));
+    }
+
+    #[test]
+    fn a_failed_start_excuses_only_the_loss_of_the_file_that_it_names() {
+        for (named, is_refused) in [("tags", true), ("cell/settings", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let state = dir.path();
+            fs::create_dir(state.join("cell")).unwrap();
+            fs::write(state.join("cell/settings"), "1").unwrap();
+            check(state).unwrap();
+            let what = format!("{} is damaged", state.join(named).display());
+            record_failure(state, &CommandError::failed(what));
+
+            fs::remove_file(state.join("cell/settings")).unwrap();
+            assert_eq!(check(state).is_err(), is_refused, "{named}");
+        }
     }
 
     #[test]

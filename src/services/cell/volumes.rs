@@ -291,7 +291,9 @@ impl VolumeService {
         })?;
         if !is_new && self.has_lost_all_commits(&v) {
             // A later attempt must not find this thread still writing the journal.
-            self.awaited.mark(name).inspect_err(|_| drop(v.stop()))?;
+            self.awaited
+                .mark_lost(name)
+                .inspect_err(|_| drop(v.stop()))?;
         }
         write_lock(&self.state.volumes).insert(name.clone(), v.clone());
         wiring.announce(name);

@@ -37,6 +37,7 @@ use crate::replication::ReplicationService;
 use crate::roles::RoleService;
 use crate::settings::SettingsService;
 use crate::volumes::VolumeService;
+use crate::volumes::awaited::AwaitedMarks;
 
 /// The time after which a member is asked again.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -319,6 +320,7 @@ impl ReceiptService {
         let id = volume.name();
         let evidence = ReceiptEvidence {
             members: self.gather_members(id, Some(volume)),
+            is_lost: AwaitedMarks(&self.volumes.options.state).is_lost(id)?,
             lacks_announced_head: self.replication.lacks_announced_head(volume),
         };
         if !has_received(&evidence) {

@@ -69,6 +69,13 @@ pub fn remove(state: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Lists the files that a new list would have.
+#[must_use]
+pub fn list_present(state: &Path, activity: NodeActivity) -> BTreeSet<PathBuf> {
+    let watched = STATE_FILES.iter().filter(|file| activity.watches(file));
+    watched.flat_map(|file| file.list_in(state)).collect()
+}
+
 /// Brings the list up to date. Writes only if the list changes.
 ///
 /// # Errors
@@ -78,9 +85,7 @@ pub fn renew(state: &Path, activity: NodeActivity) -> io::Result<()> {
     // A file that goes while the node runs is lost too. Only a volume can be removed and created again meanwhile.
     let mut paths = stored.clone();
     paths.retain(|path| !path.starts_with("volumes"));
-    for file in STATE_FILES.iter().filter(|file| activity.watches(file)) {
-        paths.extend(file.list_in(state));
-    }
+    paths.extend(list_present(state, activity));
     if paths == stored {
         return Ok(());
     }

@@ -98,7 +98,7 @@ pub const STATE_FILES: &[DeclaredFile] = &[
     file("cell/host-names", Envelope, Cache, "the host names of members"),
     file("cell/new-identity", Plain, Cache, "the hash of the join that gave a new identity"),
     file("joining/**", Membership, Cache, "the next membership"),
-    // These marks are empty, so the empty file that replaces a lost one repairs it.
+    // The empty file that replaces a lost mark is a mark again.
     file("awaited/.list", Mark, Repaired, "the mark that the list of volumes has not arrived")
         .if_lost(LossAnswer::CountsAsDamage).transient(),
     file("awaited/*", Mark, Repaired, "the mark that a volume has not arrived")

@@ -39,6 +39,8 @@ fn assert_withheld(cell: &Cell, node: Node) {
         &["deleted"],
         &["purge", "old/1", "--dry-run"],
         &["volume", "retention", "--keep-within", "1s", "--dry-run"],
+        &["copies", "1", "--dry-run"],
+        &["volume", "convert", "--media"],
     ] {
         let said = cell.run(node, words).text();
         assert!(said.contains("has not received"), "{words:?}: {said}");

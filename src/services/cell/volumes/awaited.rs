@@ -1,7 +1,7 @@
 //! Remembers what a node has yet to receive for the first time: the cell's list of volumes, and single volumes.
 //!
-//! Each awaited thing is an empty file in `STATE/awaited`, so a state directory without such files has received
-//! everything. The job in `cellfs-services-replicas` that asks the members removes the files.
+//! Each awaited thing is a file in `STATE/awaited`, so a state directory without such files has received
+//! everything. The file is empty, unless the node has had the volume and lost it. The job in `cellfs-services-replicas` that asks the members removes the files.
 //!
 //! Invariant: a mark is durable before the membership or the volume to which it belongs. Threads: any.
 
@@ -52,10 +52,13 @@ impl AwaitedMarks<'_> {
         self.0.join(MARKS_DIR)
     }
 
-    fn add(self, mark: &str) -> io::Result<()> {
+    /// Creates a mark, or returns the existing one unchanged.
+    fn add(self, mark: &str) -> io::Result<File> {
         durable::create_dirs_with_mode(&self.dir(), 0o700)?;
-        File::create(self.dir().join(mark))?;
-        durable::sync_dir(&self.dir())
+        let path = self.dir().join(mark);
+        let file = File::options().append(true).create(true).open(path)?;
+        durable::sync_dir(&self.dir())?;
+        Ok(file)
     }
 
     fn remove(self, mark: &str) -> io::Result<()> {
@@ -67,7 +70,21 @@ impl AwaitedMarks<'_> {
 
     /// Marks a volume whose history this state directory lacks.
     pub fn mark(self, id: &VolumeName) -> io::Result<()> {
-        self.add(id.as_str())
+        self.add(id.as_str()).map(drop)
+    }
+
+    /// Marks a volume that this node has had, and has lost.
+    pub fn mark_lost(self, id: &VolumeName) -> io::Result<()> {
+        // A length needs no free block on the disk.
+        let file = self.add(id.as_str())?;
+        file.set_len(1)?;
+        file.sync_all()
+    }
+
+    /// Returns whether a volume has the mark of [`Self::mark_lost`].
+    pub fn is_lost(self, id: &VolumeName) -> io::Result<bool> {
+        let metadata = if_present(self.dir().join(id.as_str()).metadata())?;
+        Ok(metadata.is_some_and(|metadata| metadata.len() > 0))
     }
 
     /// Marks the list of volumes and each stored volume, before the node becomes a member of a cell.
@@ -203,6 +220,12 @@ impl AwaitedVolumes {
         AwaitedMarks(&self.state_dir).mark(id)?;
         self.update(|state| _ = state.volumes.insert(id.clone()));
         Ok(())
+    }
+
+    /// Marks a volume that has lost all its commits. Blocking.
+    pub(super) fn mark_lost(&self, id: &VolumeName) -> io::Result<()> {
+        AwaitedMarks(&self.state_dir).mark_lost(id)?;
+        self.mark(id)
     }
 
     /// Removes the mark of a volume that has arrived, or is gone. Blocking.

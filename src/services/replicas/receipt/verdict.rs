@@ -54,6 +54,8 @@ pub(super) struct ReceiptEvidence {
     pub(super) members: Vec<MemberEvidence>,
     /// Whether a head was announced that this node lacks.
     pub(super) lacks_announced_head: bool,
+    /// Whether this node has had the volume, and has lost it.
+    pub(super) is_lost: bool,
 }
 
 /// Returns whether the node may show the volume to clients.
@@ -83,7 +85,8 @@ pub(super) fn has_received(evidence: &ReceiptEvidence) -> bool {
     if evidence.lacks_announced_head || has_said(MemberWord::HasCommits { are_here: false }) {
         return false;
     }
-    has_said(MemberWord::HasNone) || hosts().all(MemberEvidence::adds_nothing)
+    // A member that has joined after the loss has never heard of the volume.
+    has_said(MemberWord::HasNone) && !evidence.is_lost || hosts().all(MemberEvidence::adds_nothing)
 }
 
 /// What a node may do about the list of volumes.
@@ -174,6 +177,17 @@ mod tests {
             ..evidence_of(&[connected(Some(HasNone))])
         };
         assert!(!has_received(&evidence));
+    }
+
+    #[test]
+    fn a_lost_volume_is_empty_only_if_every_host_says_so() {
+        for (other, expected) in [(away(None), false), (connected(Some(HasNone)), true)] {
+            let evidence = ReceiptEvidence {
+                is_lost: true,
+                ..evidence_of(&[connected(Some(HasNone)), other])
+            };
+            assert_eq!(has_received(&evidence), expected);
+        }
     }
 
     #[test]

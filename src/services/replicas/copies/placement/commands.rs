@@ -130,6 +130,12 @@ impl PlacementService {
             let hint = format!("upgrade it, then run on it: {REMOTE_RESTART_HINT}");
             return refuse("runs a release without layouts", &hint);
         }
+        // A plan would leave out the files of a volume that has not arrived.
+        if is_plan {
+            for volume in self.volumes.all() {
+                self.volumes.await_receipt(volume.name()).await?;
+            }
+        }
         self.refresh_claims().await;
         let settings = settings_of(&change, subject, self.roles.drain_mark(subject));
         let mut unreached = Vec::new();
@@ -200,7 +206,7 @@ impl PlacementService {
     }
 
     pub(crate) fn slot_of_path(&self, request: &PathRequest) -> CommandResult<SlotReport> {
-        let volume = self.volumes.require(request.volume.clone())?;
+        let volume = self.volumes.require_received(request.volume.clone())?;
         drop(volume.settled_view(&request.path));
         volume.flush_held()?;
         let head = self.large_file_at(&volume, &request.path);
