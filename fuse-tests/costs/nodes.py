@@ -115,6 +115,11 @@ class Node:
                 continue
         return ticks / os.sysconf("SC_CLK_TCK")
 
+    def count_data_bytes(self):
+        """Returns the size of the node's data, which is what `prlimit --data` limits."""
+        status = Path(f"/proc/{self.pid}/status").read_text()
+        return int(status.split("VmData:")[1].split()[0]) * KIB
+
     def is_working(self):
         before = self.count_cpu()
         time.sleep(0.5)

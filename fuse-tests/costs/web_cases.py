@@ -1,10 +1,13 @@
 """Costly requests to the web page and to links."""
 
+import io
 import os
 import random
 import re
 import subprocess
 import urllib.parse
+import urllib.request
+import zipfile
 
 from api_cases import BATCH, batch, write_change
 from nodes import KIB, MIB, Case, at_once
@@ -97,6 +100,17 @@ def ask_of_many_files(page, count, files=5000):
     return action
 
 
+def archive_a_tree(node):
+    """The heap must not grow by an encoder for each file, as it does once small blocks lie between the freed ones."""
+    paths = [f"src/components/package{n // 10}/some_module_name_{n}.js" for n in range(5000)]
+    node.request("POST", BATCH, batch({"op": "write", "path": path, "text": path * 4} for path in paths)).expect(200)
+    link = node.cli("share", node.folder / "src").strip()
+    before = node.count_data_bytes()
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(link) as answer:
+        assert len(zipfile.ZipFile(io.BytesIO(answer.read())).namelist()) > len(paths)
+    assert node.count_data_bytes() < before + 48 * MIB, (before, node.count_data_bytes())
+
+
 def archive_a_sparse_file(node):
     with open(node.folder / "sparse", "wb") as file:
         file.truncate(256 * MIB)
@@ -159,6 +173,7 @@ CASES = [
     Case("histories", ask_of_many_files("history", 200)),
     Case("deleted_files", ask_of_many_files("deleted", 200)),
     Case("archives_of_many_files", ask_of_many_files("archive", 100, files=1500)),
+    Case("archive_of_a_tree", archive_a_tree),
     Case("archives_of_large_files", archive_a_sparse_file),
     Case("selection_too_long", post_forms("selection", lambda: "pick=readme&" * 80_000, 400)),
     Case("forms_with_many_fields", post_forms("selection", lambda: "a&" * 500_000, 400, 60)),

@@ -14,6 +14,7 @@ pub mod fuzzing;
 pub mod gc;
 pub mod id_filter;
 pub mod incoming;
+mod inflater;
 mod links;
 pub mod object_files;
 mod object_list;

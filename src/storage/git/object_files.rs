@@ -7,11 +7,11 @@ use std::io::{self, BufRead, Read, Write};
 
 use cellfs_base::id::Oid;
 use flate2::Compression;
-use flate2::bufread::ZlibDecoder;
 use flate2::write::ZlibEncoder;
 use gix_pack::data::Entry;
 use gix_pack::data::entry::Header;
 
+use super::inflater::InflatingReader;
 use super::objects::{GitObject, ObjectKind};
 use super::pack::delta;
 
@@ -42,7 +42,7 @@ fn inflate_data(from: &mut impl BufRead, entry: &Entry, len_max: u64) -> Option<
     }
     // A damaged size must not decide how much memory is reserved.
     let mut data = Vec::new();
-    let mut inflated = ZlibDecoder::new(from).take(size.saturating_add(1));
+    let mut inflated = InflatingReader::new(from).take(size.saturating_add(1));
     inflated.read_to_end(&mut data).ok()?;
     (data.len() as u64 == size).then_some(data)
 }
@@ -55,7 +55,7 @@ pub(super) fn measure_entry(from: &mut impl BufRead, at: u64) -> io::Result<u64>
     }
 
     let mut head = Vec::new();
-    ZlibDecoder::new(from)
+    InflatingReader::new(from)
         .take(DELTA_HEAD_BYTES_MAX)
         .read_to_end(&mut head)?;
     Ok(delta::read_result_len(&head)
@@ -171,7 +171,7 @@ pub(super) fn parse_pack_index(index: &[u8]) -> Option<Vec<(Oid, u64)>> {
 /// Decodes the file of a loose object. Returns `None` if it is damaged or longer than `len_max`.
 pub fn decode_loose(file: impl BufRead, len_max: u64) -> Option<GitObject> {
     let mut bytes = Vec::new();
-    let mut inflated = ZlibDecoder::new(file).take(len_max);
+    let mut inflated = InflatingReader::new(file).take(len_max);
     inflated.read_to_end(&mut bytes).ok()?;
     if inflated.limit() == 0 {
         return None;
@@ -206,7 +206,7 @@ pub fn deflate(bytes: &[u8]) -> io::Result<Vec<u8>> {
 /// unless the stream holds exactly `len` bytes.
 pub fn inflate_exactly(bytes: &mut &[u8], len: usize) -> Option<Vec<u8>> {
     let mut data = Vec::new();
-    let mut inflated = ZlibDecoder::new(bytes).take((len as u64).saturating_add(1));
+    let mut inflated = InflatingReader::new(bytes).take((len as u64).saturating_add(1));
     inflated.read_to_end(&mut data).ok()?;
     (data.len() == len).then_some(data)
 }

@@ -18,7 +18,6 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use flate2::bufread::ZlibDecoder;
 use gix_hash::Kind::Sha1;
 use gix_hash::io::Write as HashingWriter;
 use gix_pack::data::entry::Header;
@@ -33,6 +32,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::io_error::ignore_not_found;
 use cellfs_base::sync::lock;
 
+use super::inflater::InflatingReader;
 use super::objects::{GitObject, ObjectKind, id_of};
 
 /// The offset of the first entry.
@@ -475,7 +475,7 @@ pub(super) fn read_entry(file: &File, offset: u64) -> io::Result<(ObjectKind, Ve
 
 fn inflate(file: &File, at: u64, out: &mut Vec<u8>) -> io::Result<()> {
     let from = io::BufReader::new(PackOffsetReader { file, at });
-    ZlibDecoder::new(from).read_to_end(out).map(drop)
+    InflatingReader::new(from).read_to_end(out).map(drop)
 }
 
 /// Removes crash leftovers: everything under `incoming`, temporary files, packs without an index,

@@ -3,6 +3,7 @@
 //! Invariants: every file is read with the session's token. An archive that lacks content breaks off,
 //! and an entry that is left out is named in a note. Threads: one blocking thread for each archive.
 
+mod deflaters;
 mod names;
 mod slots;
 
@@ -18,8 +19,6 @@ use cellfs_services::files::{
     Files, FilesCall, FilesError, PathContents, ReadTarget, StoredContent,
 };
 use cellfs_volume::fs::by_path::PathRefusal;
-use flate2::Compression;
-use flate2::write::DeflateEncoder;
 use hyper::{Response, StatusCode};
 use rawzip::extra_fields::ExtraFieldId;
 use rawzip::time::UtcDateTime;
@@ -27,6 +26,7 @@ use rawzip::{CompressionMethod, Header, ZipArchiveWriter};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{Sender, channel};
 
+use self::deflaters::ArchiveDeflaters;
 use self::names::{escape_name, is_harmless_target, name_entries};
 pub(crate) use self::slots::ArchiveSlots;
 use super::streams::mark_as_attachment;
@@ -76,6 +76,7 @@ pub(crate) async fn send(
         },
         archive: ZipArchiveWriter::new(BufWriter::with_capacity(BUFFER_BYTES, client.clone())),
         client: client.clone(),
+        deflaters: ArchiveDeflaters::new(),
         left_out: String::new(),
     };
     let path = folder.path.clone();
@@ -174,6 +175,7 @@ struct ArchivePacker {
     source: ArchiveSource,
     archive: ZipArchiveWriter<BufWriter<ArchiveClient>>,
     client: ArchiveClient,
+    deflaters: ArchiveDeflaters,
     /// A line for each entry that the archive lacks.
     left_out: String,
 }
@@ -296,11 +298,8 @@ impl ArchivePacker {
             entry.write_all(&EMPTY_DEFLATE_BLOCK)?;
         }
         // Most large files are compressed already.
-        let level = match content {
-            StoredContent::Buffered(_) => Compression::fast(),
-            StoredContent::Streamed(_) => Compression::none(),
-        };
-        let mut writer = settings.wrap(DeflateEncoder::new(&mut entry, level));
+        let compresses = matches!(content, StoredContent::Buffered(_));
+        let mut writer = settings.wrap(self.deflaters.begin(&mut entry, compresses));
         copy_content(content, &mut writer)?;
         let (encoder, descriptor) = writer.finish().map_err(io::Error::other)?;
         encoder.finish()?;

@@ -1,6 +1,6 @@
 //! The zlib streams of pack entries.
 //!
-//! Threads: any. The state of zlib is large, so each thread keeps one for each direction.
+//! Threads: any. Each thread keeps its states of zlib, for the reason that the module `inflater` gives.
 
 use std::cell::RefCell;
 use std::io;
@@ -26,6 +26,7 @@ const ZLIB_STEP_BYTES: usize = 256 << 10;
 const EXPANSION_MAX: usize = 1032;
 
 thread_local! {
+    static STORER: RefCell<Compress> = RefCell::new(Compress::new(Compression::none(), true));
     static DEFLATER: RefCell<Compress> = RefCell::new(Compress::new(Compression::new(1), true));
     static INFLATER: RefCell<Decompress> = RefCell::new(Decompress::new(true));
 }
@@ -53,11 +54,13 @@ pub(in crate::git) fn compress(header: Header, data: &[u8], out: &mut Vec<u8>) -
         append_stored(len, data, out);
         return Ok(());
     }
-    if is_random || header == Header::Tree && data.len() > COMPRESSED_TREE_BYTES_MAX {
-        return deflate(&mut Compress::new(Compression::none(), true), data, out);
-    }
-    compression::count_input(data.len());
-    DEFLATER.with_borrow_mut(|zlib| {
+    let state = if is_random || header == Header::Tree && data.len() > COMPRESSED_TREE_BYTES_MAX {
+        &STORER
+    } else {
+        compression::count_input(data.len());
+        &DEFLATER
+    };
+    state.with_borrow_mut(|zlib| {
         zlib.reset();
         deflate(zlib, data, out)
     })
