@@ -188,4 +188,10 @@ fn the_backup_of_a_joining_node_does_not_pass_for_a_whole_one() {
     let said = String::from_utf8_lossy(&answer.stderr);
     assert!(!answer.status.success(), "{said}");
     assert!(said.contains("had not received this volume"), "{said}");
+
+    let rescuer = lab.node("n3");
+    let backup = backups[0].with_file_name(".");
+    run(Command::new("cp").arg("-a").arg(backup).arg(&rescuer.state));
+    let status = rescuer.start().cli(&["status", "--json"]);
+    assert!(status.contains("volume cell had not arrived"), "{status}");
 }

@@ -108,8 +108,8 @@ pub(super) async fn load_or_join_cell(
             return Err(CommandError::usage(what).hint("name one with --join HOST"));
         }
         Err(PeersError::NoCell) if options.join.is_empty() => {
-            // An earlier join has failed.
-            marks.clear()?;
+            // An earlier join has failed, or the state is that of a backup.
+            marks.give_up()?;
             return Ok((
                 CellMembership::found(&config.key, &config.state_dir, &config.name)?,
                 MembershipOrigin::Founded,

@@ -102,6 +102,18 @@ impl AwaitedMarks<'_> {
         }
     }
 
+    /// Like [`Self::clear`], but leaves a note for each volume that a former cell had yet to send.
+    pub fn give_up(self) -> io::Result<()> {
+        // A join that has failed has marked whole volumes too.
+        if !self.dir().join(LIST_MARK).try_exists()? {
+            for id in list_names(&self.dir())? {
+                let note = format!("volume {id} had not arrived when this node began a new cell");
+                DamageNotes::in_dir(self.0).add(&note)?;
+            }
+        }
+        self.clear()
+    }
+
     /// Returns whether a node that is not running has yet to receive a volume.
     pub fn includes(self, id: &VolumeName) -> io::Result<bool> {
         Ok(
