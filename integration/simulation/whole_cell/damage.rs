@@ -203,12 +203,24 @@ pub(super) fn flip_bit(cell: &mut Cell, step: &Step) -> StepResult {
     recover_as_advised(cell, node, path)
 }
 
+/// Returns the path by which a node reaches a file. The step `second-disk` puts that disk into the state directory, and the
+/// node reaches the content there through a link. Returns `None` for the other files of that disk.
+fn find_declared_path(state: &Path, path: PathBuf) -> Option<PathBuf> {
+    if !path.starts_with(state.join("second-disk")) {
+        return Some(path);
+    }
+    let link = state.join("volumes/cell/content");
+    let content = link.canonicalize().ok()?;
+    Some(link.join(path.strip_prefix(content).ok()?))
+}
+
 /// Draws a file of a node. Each kind is as likely as any other, except that most draws leave the caches out.
 fn draw_file(cell: &mut Cell, node: Node) -> StepResult<(PathBuf, &'static DeclaredFile)> {
     let state = cell.state(node).to_owned();
     let takes_caches = cell.rng().u8(..3) == 0;
     let mut kinds = BTreeMap::<_, Vec<_>>::new();
-    for path in list_files(&state) {
+    let files = list_files(&state).into_iter();
+    for path in files.filter_map(|path| find_declared_path(&state, path)) {
         match DeclaredFile::find(path.strip_prefix(&state).expect("inside")) {
             Some(file) if file.on_damage == DamageAnswer::Cache && !takes_caches => {}
             Some(file) => kinds.entry(file.pattern).or_default().push((path, file)),
