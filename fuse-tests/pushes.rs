@@ -136,6 +136,9 @@ fn volumes_that_the_first_release_broke_recover() {
     };
     let one = unpack("s1").start();
     let two = unpack("s2").join(&one.invite(1)).start();
+    // The start waits only for the node's own volume.
+    let has_all = || two.status().volumes.iter().all(|volume| !volume.incomplete);
+    wait_until(Duration::from_secs(90), has_all, || two.log());
     let warnings = two.status().warnings;
     assert!(
         warnings.len() == 1 && warnings[0].contains("volume damaged"),
