@@ -1,20 +1,23 @@
-//! Replaces the calls that make a change of the disk durable or visible, and the times of files.
+//! Replaces the calls that make a change of the disk durable or visible, and the times and locks of files.
 //!
 //! Before each such call, the thread can lose its turn and its process can be killed.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, c_char, c_int, c_uint};
 use std::ops::Range;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use libc::timespec;
 
-use crate::original::call_original;
+use crate::original::{call_original, last_errno};
 use crate::process::{Process, ProcessEnd};
 use crate::turns::{self, own_id, with_world};
 
 /// No run lasts so many real seconds.
 const RUN_SECONDS_MAX: i64 = 24 * 3600;
+
+/// The virtual time between two tries to lock a file.
+const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// One of the times of a file, as the kernel has set it.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -153,4 +156,22 @@ unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
     begin_disk_call(|| unsafe { name_path(path) });
     // SAFETY: the caller vouches for the path.
     unsafe { call_original!(c"unlink": fn(*const c_char) -> c_int, path) }
+}
+
+/// A thread that waited in the kernel would keep its turn, and the holder of the lock could never run.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn flock(file: c_int, operation: c_int) -> c_int {
+    // SAFETY: the call takes integers.
+    let lock =
+        |operation| unsafe { call_original!(c"flock": fn(c_int, c_int) -> c_int, file, operation) };
+    let Some(id) = own_id().filter(|_| operation & libc::LOCK_NB == 0) else {
+        return lock(operation);
+    };
+    loop {
+        let result = lock(operation | libc::LOCK_NB);
+        if result == 0 || last_errno() != libc::EWOULDBLOCK {
+            return result;
+        }
+        turns::wait(id, None, turns::deadline_after(LOCK_PAUSE));
+    }
 }

@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use cellfs_base::format;
 use cellfs_base::id::NodeId;
 use cellfs_storage::git::incoming::PackProgress;
-use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use super::{ResumePoint, StreamHeader, StreamPosition, record};
@@ -110,7 +109,7 @@ impl FetchSpool {
 
     fn read(path: &Path) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(path)?;
-        flock(&file, FlockOperation::LockExclusive)?;
+        file.lock()?;
         let metadata = file.metadata()?;
         let mut reader = BufReader::new(&file);
         let mut head = [0; 5];
@@ -223,7 +222,7 @@ impl FetchSpool {
             remove(smaller);
         }
         let file = File::create_new(&self.path)?;
-        flock(&file, FlockOperation::LockExclusive)?;
+        file.lock()?;
         let fetch = postcard::to_stdvec(&self.fetch).map_err(io::Error::other)?;
         let len = u32::try_from(fetch.len()).map_err(io::Error::other)?;
         let head = [&[format::UNFINISHED][..], &len.to_le_bytes(), &fetch].concat();
