@@ -350,7 +350,9 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let state = dir.path();
             fs::create_dir(state.join("cell")).unwrap();
-            fs::write(state.join("cell/settings"), "1").unwrap();
+            for name in ["lock", "cell/settings"] {
+                fs::write(state.join(name), "1").unwrap();
+            }
             check(state).unwrap();
             let what = format!("{} is damaged", state.join(named).display());
             record_failure(state, &CommandError::failed(what));
@@ -405,7 +407,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path();
         let segment = state.join("volumes/cell/journal/1.log");
-        for path in [&state.join("volumes/cell/git/config"), &segment] {
+        let config = state.join("volumes/cell/git/config");
+        for path in [&state.join("lock"), &config, &segment] {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "1").unwrap();
         }
