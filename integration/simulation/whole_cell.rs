@@ -133,6 +133,14 @@ fn seeds_reach_every_kind_of_step_and_can_be_replayed() {
 
 /// Lists of steps that once broke a property, each with a seed whose thresholds and schedule showed it.
 const FORMER_VIOLATIONS: &[(u64, &str)] = &[
+    // A node whose clock was ahead believed the dates of a clock that was behind, once its own was right again.
+    (
+        32_654,
+        "join n2 share; join n3 none; join n4 none; clock n4 ahead; settle; write n3 b/2 small; \
+         write-and-kill n3 a/2 large; export n3; write n1 a/2 small; write n4 b/1 large; use-store n4; \
+         policy n1 month+history; settle; write n1 b/2 small; write n1 b/2 small; write n1 b/1 small; \
+         write n1 b/1 small; clock n3 behind; write n3 a/2 small; write-and-ask n3 b/2 get",
+    ),
     // A fallback that a cut has removed from the history meets the purge of another file.
     (
         3_000_115,

@@ -375,9 +375,12 @@ impl ArrivalLog {
         let shares_wrong_clock = !arrival.is_right
             && (entry.kind == ArrivalKind::Prompt
                 || claimed_ms.abs_diff(self.readings.value(at)) <= TOLERANCE_MS);
+        // A floor after the arrival is the date of an ancestor by the wrong clock, so the commit is of that period too.
+        let has_plausible_floor = is_plausible(entry.floor_ms, 0, arrived_ms);
+        let is_of_wrong_period = shares_wrong_clock || !arrival.is_right && !has_plausible_floor;
         let floors = [
-            Some(entry.floor_ms).filter(|ms| is_plausible(*ms, 0, arrived_ms)),
-            shares_wrong_clock.then_some(arrival.earliest_ms),
+            has_plausible_floor.then_some(entry.floor_ms),
+            is_of_wrong_period.then_some(arrival.earliest_ms),
         ];
         let floor_ms = floors
             .into_iter()
