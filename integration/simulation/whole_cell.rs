@@ -133,6 +133,13 @@ fn seeds_reach_every_kind_of_step_and_can_be_replayed() {
 
 /// Lists of steps that once broke a property, each with a seed whose thresholds and schedule showed it.
 const FORMER_VIOLATIONS: &[(u64, &str)] = &[
+    // The last proposal for an ordered directory kept the history before a cut, so a purge missed a version.
+    (
+        32_972,
+        "join n2 share; join n3 share; write-blob n3 b/2; write-blob n3 b/1; convert n3 b force; \
+         crash n2 purge b/2 large; write n2 b/2 large; race-to-create n1; write n2 b/2 large; settle; \
+         policy n2 second+history; gc n2; purge-in-transit n2 n1 b/1",
+    ),
     // A node whose clock was ahead believed the dates of a clock that was behind, once its own was right again.
     (
         32_654,

@@ -315,10 +315,13 @@ impl RunningPrune {
     }
 
     /// Marks commits that wait for the voters, and that no head reaches yet.
-    pub(super) fn mark_proposals(&mut self, heads: &[Oid]) -> VolumeResult<()> {
+    pub(super) fn mark_proposals(&mut self, view: &View, heads: &[Oid]) -> VolumeResult<()> {
         let repo = &*self.remover.repo;
         for id in heads {
-            if let Ok(head) = commit::decode(repo, id) {
+            // A node's last proposal stays listed after the view has got it, and would keep what a cut has removed.
+            if let Ok(head) = commit::decode(repo, id)
+                && !view.contains(&[head.head.stamp.dot()])
+            {
                 let values = head.state.ref_values(self.remover.store.source_of(repo))?;
                 self.live
                     .add(repo, values.into_iter().chain([*id]), PurgedBlobs::Skip)?;

@@ -307,7 +307,7 @@ impl VolumeWorker<'_> {
         let volume = self.volume;
         let large = [known(), volume.large_files().retained_files()].concat();
         let tips = prune.mark_rest(&view, &large)?;
-        prune.mark_proposals(&volume.ordered().proposed_heads())?;
+        prune.mark_proposals(&view, &volume.ordered().proposed_heads())?;
         prune.mark_used(&view, &volume.used_contents())?;
         // A file that cannot be committed keeps the old segments.
         if volume.journal.first() < journal_start {
