@@ -128,7 +128,12 @@ pub fn check_purges(cell: &Cell, node: Node) -> StepResult<bool> {
                 _ if cell.mirror.is_some() => "purged content is on a disk of a mirrored cell",
                 _ => "purged content is on a disk",
             };
-            let evidence = format!("n{member} has content {content}; {}", describe(latest));
+            let scan = cell.scan(member);
+            let places = scan.list_places(content);
+            let evidence = format!(
+                "n{member} has content {content} in {places:?}; {}",
+                describe(latest)
+            );
             return violate(kind, format!("{evidence}; {report}"));
         }
     }

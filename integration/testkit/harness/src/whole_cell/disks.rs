@@ -1,6 +1,7 @@
 //! Finds content in a state directory without asking the node, and lists plain directories.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
@@ -19,7 +20,11 @@ pub type FileLengths = Vec<(String, u64)>;
 /// A marker that was found was there. A running node can hide a marker from one scan, while it moves
 /// chunks or has a received commit only in its journal, so callers repeat a scan that misses content.
 #[derive(Debug, Default)]
-pub struct DiskScan(BTreeMap<ContentId, BTreeSet<usize>>);
+pub struct DiskScan {
+    pieces: BTreeMap<ContentId, BTreeSet<usize>>,
+    /// The files and git objects that have a piece of each content.
+    places: BTreeMap<ContentId, BTreeSet<String>>,
+}
 
 impl DiskScan {
     pub fn read(state: &Path) -> Self {
@@ -40,7 +45,8 @@ impl DiskScan {
             match entry.file_type() {
                 Ok(kind) if kind.is_dir() => self.add_files(&entry.path()),
                 Ok(kind) if kind.is_file() && entry.file_name() != "reserve" => {
-                    self.add_markers(&fs::read(entry.path()).unwrap_or_default());
+                    let bytes = fs::read(entry.path()).unwrap_or_default();
+                    self.add_markers(&bytes, entry.path().display());
                 }
                 _ => {}
             }
@@ -54,29 +60,37 @@ impl DiskScan {
         let mut buffer = Vec::new();
         for id in objects.iter().into_iter().flatten().flatten() {
             if let Ok(Some(object)) = objects.try_find(&id, &mut buffer) {
-                self.add_markers(object.data);
+                self.add_markers(object.data, format_args!("git object {id}"));
             }
         }
     }
 
-    fn add_markers(&mut self, bytes: &[u8]) {
+    fn add_markers(&mut self, bytes: &[u8], place: impl Display) {
         for start in bytes.find_iter(MARKER_PREFIX) {
             let mut parts = bytes[start + MARKER_PREFIX.len()..].splitn_str(3, "-");
             let mut read_number = || parts.next()?.to_str().ok()?.parse().ok();
             if let (Some(content), Some(piece), Some(_)) =
                 (read_number(), read_number(), parts.next())
             {
-                self.0.entry(content).or_default().insert(piece);
+                self.pieces.entry(content).or_default().insert(piece);
+                self.places
+                    .entry(content)
+                    .or_default()
+                    .insert(place.to_string());
             }
         }
     }
 
     pub fn has_part_of(&self, content: ContentId) -> bool {
-        self.0.contains_key(&content)
+        self.pieces.contains_key(&content)
+    }
+
+    pub fn list_places(&self, content: ContentId) -> Vec<&String> {
+        self.places.get(&content).into_iter().flatten().collect()
     }
 
     pub fn has_all_of(&self, content: ContentId, contents: &Contents) -> bool {
-        self.0.get(&content).map(BTreeSet::len) == Some(contents.count_pieces(content))
+        self.pieces.get(&content).map(BTreeSet::len) == Some(contents.count_pieces(content))
     }
 }
 
