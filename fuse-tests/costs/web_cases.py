@@ -167,6 +167,7 @@ CASES = [
     ),
     Case("markdown_with_pictures", embed_pictures),
     Case("thumbnail_of_noise", preview("a.jpg", lambda: b"\xff\xd8" + os.urandom(60 * MIB), "thumbnail")),
+    Case("searches_in_texts", ask_of_many_files("files?texts=on&q=absent", 200)),
     Case("searches", ask_of_many_files("files?q=" + "0" * 150 + "x", 200)),
     Case("sorted_listings", ask_of_many_files("files?path=wide&sort=size", 200)),
     Case("crowd_of_overviews", ask_of_many_files("overview", 400)),

@@ -263,6 +263,8 @@ test("a link to a directory stays inside it, and expires", async () => {
   assert.equal(await go(guest, "content?path=keys.secret"), 404);
   await go(guest, "files?q=e");
   assert.deepEqual(await names(guest), ["notes.txt"]);
+  await go(guest, "files?q=ignored&texts=on");
+  await sees("Nothing matches", guest);
   assert.equal(await button("Upload", guest).count(), 0);
 
   const brief = JSON.parse(share("family/trip", "--expires", "2s", "--json"));

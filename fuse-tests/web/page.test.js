@@ -135,6 +135,24 @@ test("the start of a large text is shown", async () => {
   fs.rmSync(at("laptop", "long.log"));
 });
 
+test("a search takes loose words, and looks into texts on request", async () => {
+  fs.mkdirSync(at("server", "bills"));
+  fs.writeFileSync(at("server", "bills/Invoice März 2026.txt"), "Paid");
+  fs.writeFileSync(at("server", "bills/reminder.txt"), "The invoice of MARZ is overdue");
+  await untilFile("desktop", "bills/reminder.txt", "The invoice of MARZ is overdue");
+  await follow(link("Files"));
+  await page.getByLabel("Search by name").fill("marz *.txt invoice");
+  await follow(button("Search"));
+  await link("bills/Invoice März 2026.txt").waitFor();
+  assert.equal(await link("bills/reminder.txt").count(), 0);
+  await inspect(page, "search");
+  await follow(link("Also search inside text files"));
+  await link("bills/reminder.txt").waitFor();
+  await link("bills/Invoice März 2026.txt").waitFor();
+  await inspect(page, "search-in-texts");
+  fs.rmSync(at("server", "bills"), { recursive: true });
+});
+
 test("files are browsed, searched, uploaded, renamed and deleted", async () => {
   await follow(link("Files"));
   await page.getByLabel("Search by name").fill("PLAN");

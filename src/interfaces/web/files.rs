@@ -22,6 +22,7 @@ use cellfs_services::files::PathContents;
 use maud::{Markup, html};
 
 use self::order::FolderOrder;
+use self::search::SearchDepth;
 use super::address::PageAddress;
 use super::error::PageResult;
 use super::layout::{ActionOutcome, MainTab, PageView};
@@ -46,8 +47,14 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
         .parsed("skip", "skip", usize::from_str)?
         .unwrap_or(0);
     let order = FolderOrder::parse(&request.fields);
+    let texts = request.fields.bytes("texts");
+    let depth = if texts.is_empty() {
+        SearchDepth::Names
+    } else {
+        SearchDepth::NamesAndTexts
+    };
     let rows = match &wanted {
-        Some(wanted) => search::find_names(place, at, wanted, after).await?,
+        Some(wanted) => search::find_entries(place, at, wanted, depth, after).await?,
         None => match place.read(at, sorted_part(after)).await? {
             PathContents::Directory(page) => FolderRows::of_listing(page, order),
             PathContents::File {
@@ -74,6 +81,8 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let start = order
         .add_to(place.link("files").at(at))
         .with("q", wanted.as_deref().unwrap_or_default());
+    let deeper = start.clone().with("texts", "on");
+    let start = start.with("texts", texts);
     let shared = share::find_links(place, at).await?;
     let may_upload = request.may_upload() && at.is_none();
     let body = html! {
@@ -100,6 +109,12 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
                 button { (icon(PageIcon::Search)) "Search" }
             }
             @if wanted.is_none() { (view_switch(place, at, order, is_grid)) }
+        }
+        @if wanted.is_some() {
+            p.muted {
+                @if depth == SearchDepth::Names { "These are the matching names. " a href=(deeper) { "Also search inside text files" } }
+                @else { "The search has looked at the names, and into text files of up to 256 KiB." }
+            }
         }
         ul #uploads.uploads aria-live="polite" {}
         // A search is costly, so events do not repeat it.
@@ -157,8 +172,8 @@ fn view_switch(
 
 fn describe_emptiness(is_search: bool, has_more: bool, may_upload: bool) -> Markup {
     match (is_search, has_more, may_upload) {
-        (true, true, _) => empty_state(PageIcon::Search, "No name matches so far."),
-        (true, false, _) => empty_state(PageIcon::Search, "No name matches."),
+        (true, true, _) => empty_state(PageIcon::Search, "Nothing matches so far."),
+        (true, false, _) => empty_state(PageIcon::Search, "Nothing matches."),
         (false, _, true) => empty_state(
             PageIcon::Folder,
             "This folder is empty. Drop files here to upload them.",

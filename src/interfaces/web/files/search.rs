@@ -1,23 +1,40 @@
-//! Searches a tree for names. There is no index, so one request lists files for a limited time, and
+//! Searches a tree for names and texts. There is no index, so one request lists files for a limited time, and
 //! tells where the next request continues.
+//!
+//! Invariant: each text is read with the session's token, like a download.
+
+mod terms;
 
 use std::time::{Duration, Instant};
 
 use cellfs_base::listing::{EntryDescription, ListingQuery, PageEntry};
 use cellfs_base::path::VolumePath;
-use cellfs_services::files::PathContents;
+use cellfs_base::tasks;
+use cellfs_control::failure::CommandError;
+use cellfs_services::files::{FilesError, PathContents, StoredContent};
+use cellfs_volume::fs::by_path::PathRefusal;
 
+use self::terms::{SearchTerms, has_words};
 use super::{FolderRows, PAGE_ENTRIES};
 use crate::web::error::{PageError, PageResult};
 use crate::web::request::VolumePlace;
 
-/// No further batch begins after this time.
+/// No further batch begins, and no further text is read, after this time.
 const SEARCH_TIME: Duration = Duration::from_secs(3);
 const BATCH_ENTRIES: usize = 10_000;
+/// The search does not look into a longer file.
+const TEXT_BYTES_MAX: u64 = 256 << 10;
 
-/// Returns the ends of the parts of `path` whose last name contains `wanted`, which is in lower
-/// case. The directories that `previous` lies in have been reported already.
-fn matching_ends(path: &[u8], previous: &[u8], wanted: &str) -> Vec<usize> {
+/// What a search looks at.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SearchDepth {
+    Names,
+    NamesAndTexts,
+}
+
+/// Returns the ends of the parts of `path` whose last name matches. The directories that `previous` lies in have been
+/// reported already.
+fn matching_ends(path: &[u8], previous: &[u8], terms: &SearchTerms) -> Vec<usize> {
     let mut ends = Vec::new();
     let mut start = 0;
     for name in path.split(|byte| *byte == b'/') {
@@ -25,11 +42,7 @@ fn matching_ends(path: &[u8], previous: &[u8], wanted: &str) -> Vec<usize> {
         let is_known = path
             .get(..=end)
             .is_some_and(|directory| previous.starts_with(directory));
-        if !is_known
-            && String::from_utf8_lossy(name)
-                .to_lowercase()
-                .contains(wanted)
-        {
+        if !is_known && terms.matches_name(name) {
             ends.push(end);
         }
         start = end + 1;
@@ -37,14 +50,54 @@ fn matching_ends(path: &[u8], previous: &[u8], wanted: &str) -> Vec<usize> {
     ends
 }
 
-/// Finds the files after the path `after` whose names contain a text, and such directories with files.
-pub(super) async fn find_names(
+/// Returns whether a small file has those words in its text that its name lacks.
+async fn matches_text(
+    folder: &VolumePlace<'_>,
+    at: Option<&str>,
+    file: &PageEntry,
+    terms: &SearchTerms,
+) -> PageResult<bool> {
+    let is_small = file.description.kind == "file" && file.description.size <= TEXT_BYTES_MAX;
+    let names = file.name.names();
+    let missing = names
+        .last()
+        .and_then(|name| terms.list_missing(name.as_bytes()));
+    let Some(missing) = missing.filter(|_| is_small) else {
+        return Ok(false);
+    };
+
+    let path = names
+        .iter()
+        .fold(folder.path.clone(), |path, name| path.join(name));
+    let bytes = match folder
+        .with_path(path)
+        .read(at, ListingQuery::default())
+        .await
+    {
+        Ok(PathContents::File {
+            content: StoredContent::Buffered(bytes),
+            ..
+        }) if bytes.len() as u64 <= TEXT_BYTES_MAX => bytes,
+        // The file has changed since it was listed, or its content would have to come from another node.
+        Ok(_) | Err(FilesError::Path(PathRefusal::NotFound(_) | PathRefusal::NotDirectory(_))) => {
+            return Ok(false);
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let search = tasks::spawn_blocking(move || has_words(&bytes, &missing));
+    Ok(search.await.map_err(CommandError::bug)?)
+}
+
+/// Finds the matching files after the path `after`, and the matching directories that have files.
+pub(super) async fn find_entries(
     place: &VolumePlace<'_>,
     at: Option<&str>,
     wanted: &str,
+    depth: SearchDepth,
     mut after: Vec<u8>,
 ) -> PageResult<FolderRows> {
-    let wanted = wanted.to_lowercase();
+    let terms = SearchTerms::parse(wanted)?;
+    let reads_texts = depth == SearchDepth::NamesAndTexts;
     let started = Instant::now();
     let mut entries = Vec::new();
     loop {
@@ -57,15 +110,24 @@ pub(super) async fn find_names(
         let PathContents::Directory(batch) = place.read(at, query).await? else {
             return Err(PageError::invalid("only a folder can be searched"));
         };
-        for file in batch.entries {
-            if entries.len() >= PAGE_ENTRIES {
+        for (index, file) in batch.entries.into_iter().enumerate() {
+            // Each request must advance, however long its listing has taken.
+            let is_late = reads_texts && index > 0 && started.elapsed() > SEARCH_TIME;
+            if entries.len() >= PAGE_ENTRIES || is_late {
                 return Ok(FolderRows {
                     entries,
                     next: Some(after),
                 });
             }
             let path = file.name.as_bytes();
-            for end in matching_ends(path, &after, &wanted) {
+            let mut ends = matching_ends(path, &after, &terms);
+            if reads_texts
+                && !ends.contains(&path.len())
+                && matches_text(place, at, &file, &terms).await?
+            {
+                ends.push(path.len());
+            }
+            for end in ends {
                 let mut found: PageEntry = file.clone();
                 if end < path.len() {
                     found.name = VolumePath::new(&path[..end]).unwrap_or_default();
@@ -94,11 +156,12 @@ mod tests {
 
     #[test]
     fn each_matching_name_is_reported_once() {
+        let terms = SearchTerms::parse("tax").ok().unwrap();
         assert_eq!(
-            matching_ends("Tax/2026/TAXÉ".as_bytes(), b"", "tax"),
+            matching_ends("Tax/2026/TAXÉ".as_bytes(), b"", &terms),
             [3, 14]
         );
-        assert_eq!(matching_ends(b"tax/b", b"tax/a", "tax"), [0; 0]);
-        assert_eq!(matching_ends(b"tax/b", b"tax.txt", "tax"), [3]);
+        assert_eq!(matching_ends(b"tax/b", b"tax/a", &terms), [0; 0]);
+        assert_eq!(matching_ends(b"tax/b", b"tax.txt", &terms), [3]);
     }
 }
