@@ -402,3 +402,28 @@ fn doctor_warns_once_a_program_that_the_node_cannot_see_locks_a_file() {
     node.wait().expect("a child");
     assert!(said.contains("--pid=host"), "{said}");
 }
+
+#[needs::fuse]
+#[test]
+fn storing_backups_beside_a_writable_folder_gives_a_warning() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    for (setting, warns) in [("backups=1y", true), ("backups=off", false)] {
+        let answer = node.try_cli(&["config", "set", setting]);
+        let said = String::from_utf8_lossy(&answer.stderr);
+        assert!(answer.status.success(), "{said}");
+        assert_eq!(said.contains("only with --read-only"), warns, "{said}");
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn a_port_that_another_node_has_is_named_as_such() {
+    let lab = TestCluster::new();
+    let address = format!("127.0.0.1:{}", harness::free_port());
+    let _holder = lab.node("n1").listen(&address).start();
+    let second = lab.node("n2").listen(&address);
+    assert!(second.spawn().try_ready().is_err());
+    let said = fs::read_to_string(lab.path("n2.log")).unwrap();
+    assert!(said.contains("another cellfs node"), "{said}");
+}

@@ -381,3 +381,17 @@ fn the_voter_of_a_removed_volume_blocks_nothing() {
     b.write("db/file", "ordered by a new voter");
     wait_for_health(&b, "green", &[]);
 }
+
+#[needs::fuse]
+#[test]
+fn the_status_names_a_volume_that_another_machine_has_made() {
+    let lab = TestCluster::new();
+    let [desktop, laptop]: [_; 2] = lab.cell(2).try_into().expect("two");
+    let folder = lab.mount_point("work");
+    desktop.cli(&["mount", folder.to_str().unwrap(), "--volume", "work"]);
+    fs::write(folder.join("offer"), "text").unwrap();
+    desktop.cli(&["sync", "--volume", "work"]);
+    assert!(!desktop.cli(&["status"]).contains("Not mounted"));
+    let status = laptop.cli(&["status"]);
+    assert!(status.contains("Not mounted here: work."), "{status}");
+}

@@ -8,6 +8,7 @@
 
 mod discovery;
 mod handlers;
+mod http_port;
 mod join;
 mod late_address;
 mod lone_join;

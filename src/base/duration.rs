@@ -11,9 +11,21 @@ const TEN_YEARS_S: u64 = 10 * 366 * 86_400;
 /// # Errors
 /// Says what is wrong with the text.
 pub fn parse(text: &str) -> Result<u64, &'static str> {
-    match parse_unbounded(text)? {
+    check_bounds(parse_unbounded(text)?)
+}
+
+/// Like [`parse`], but also takes the months and years of [`parse_period`].
+///
+/// # Errors
+/// Says what is wrong with the text.
+pub fn parse_lifetime(text: &str) -> Result<u64, &'static str> {
+    check_bounds(parse_unbounded(text).or_else(|why| parse_period(text).map_err(|_| why))?)
+}
+
+fn check_bounds(seconds: u64) -> Result<u64, &'static str> {
+    match seconds {
         0 => Err("the shortest duration is one second"),
-        seconds @ ..=TEN_YEARS_S => Ok(seconds),
+        1..=TEN_YEARS_S => Ok(seconds),
         _ => Err("the longest duration is ten years"),
     }
 }
@@ -88,6 +100,13 @@ fn sum_quantities(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lifetime_takes_minutes_as_well_as_years() {
+        assert_eq!(parse_lifetime("10m"), Ok(600));
+        assert_eq!(parse_lifetime("1y"), Ok(365 * 86_400));
+        assert!(parse_lifetime("11y").is_err() && parse_lifetime("3").is_err());
+    }
 
     #[test]
     fn common_spellings_of_durations_are_accepted() {

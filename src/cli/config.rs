@@ -19,7 +19,9 @@ use self::keys::SettingKey;
 use self::last_start::{LastStart, SettingOrigin, SettingSources};
 use self::stored::StoredSettings;
 use super::args::{OutputArgs, StateArgs};
+use super::cells::folders::read_known;
 use super::output::{TextTable, print_json_list, print_note};
+use super::paths::quoted;
 use super::restart;
 
 #[derive(Debug, Args)]
@@ -129,6 +131,10 @@ fn change(state: &Path, changes: &BTreeMap<&str, Vec<String>>) -> CommandResult<
         }
     }
 
+    if changes.contains_key("backups") {
+        warn_of_writable_folders(state, &sources)?;
+    }
+
     if let Some(method) = method {
         print_note(format!(
             "Stored. To apply the change now: {}",
@@ -138,6 +144,25 @@ fn change(state: &Path, changes: &BTreeMap<&str, Vec<String>>) -> CommandResult<
         print_note("Stored. To apply the change now, run `cellfs node stop` and mount again.");
     } else {
         print_note("Stored. The change applies from the next start on.");
+    }
+    Ok(())
+}
+
+/// Names the remembered folders that a node with backups would refuse to mount.
+fn warn_of_writable_folders(state: &Path, sources: &SettingSources) -> CommandResult<()> {
+    let read = |key| sources.find(key).map(|setting| setting.values.join(","));
+    let keeps_backups = read("backups").is_some_and(|period| period != "off");
+    if !keeps_backups || read("read-only").is_some_and(|value| value == "true") {
+        return Ok(());
+    }
+    for folder in read_known(state)? {
+        if !folder.options.split(',').any(|option| option == "ro") {
+            print_note(format!(
+                "Warning: a node that keeps backups has no writable folder, so {} can then be mounted only with --read-only. \
+                 To keep it writable, run `cellfs config unset backups`, and keep the backups on another node.",
+                quoted(folder.dir())
+            ));
+        }
     }
     Ok(())
 }

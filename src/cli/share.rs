@@ -25,7 +25,7 @@ use super::volume_paths::resolve_target;
 pub(super) struct ShareArgs {
     /// File or directory: a path in a mounted folder, or relative to the root of --volume
     path: PathBuf,
-    /// Lifetime of the link: 10min, 24h, 30d, never
+    /// Lifetime of the link: 10min, 24h, 30d, 1y, never
     #[arg(long, value_name = "DURATION", default_value = "7d")]
     expires: String,
     /// Let the guest add new files to the directory, up to this size in all, such as 500M

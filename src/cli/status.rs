@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use cellfs_base::clock;
 use cellfs_base::jobs::JobReport;
 use cellfs_base::kernel::RestartMethod;
-use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_base::readable::{format_bytes, format_count, format_names};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_services::handover::reports::HealthColor;
@@ -286,6 +286,27 @@ fn print_internals(status: &NodeStatus) -> CommandResult<()> {
         .print_as_section()
 }
 
+/// Names the volumes that a machine with folders does not show, such as one that another machine has just made.
+fn print_unmounted_volumes(status: &NodeStatus, names: &VolumeNames) -> CommandResult<()> {
+    if status.mounts.is_empty() {
+        return Ok(());
+    }
+    let is_mounted = |id: &String| status.mounts.iter().any(|mount| mount.volume == *id);
+    let mut unmounted = Vec::from_iter(&status.volumes);
+    unmounted.retain(|volume| !volume.heads.is_empty() && !is_mounted(&volume.name));
+    let Some(first) = unmounted.first() else {
+        return Ok(());
+    };
+
+    let listed = format_names(unmounted.iter().map(|volume| names.of(&volume.name)));
+    let first = names.of(&first.name);
+    print_line("")?;
+    print_fact(
+        "Not mounted here",
+        format!("{listed}. To get a folder: cellfs mount DIR --volume {first}"),
+    )
+}
+
 fn print_tables(status: &NodeStatus, names: &VolumeNames, is_verbose: bool) -> CommandResult<()> {
     let mut peers = status.peers.clone();
     peers.retain(|peer| is_verbose || !peer.state.has_departed());
@@ -318,6 +339,7 @@ fn print_tables(status: &NodeStatus, names: &VolumeNames, is_verbose: bool) -> C
         .column("VOLUME", |row| names.of(&row.volume))
         .column("", |row| describe_mode(row.read_only))
         .print_as_section()?;
+    print_unmounted_volumes(status, names)?;
     let limited = Vec::from_iter(
         status
             .volumes

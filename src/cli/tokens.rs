@@ -101,7 +101,7 @@ impl NewTokenArgs {
 
 /// Parses the value of `--expires` into seconds.
 pub(super) fn parse_lifetime(text: &str) -> CommandResult<Option<u64>> {
-    let seconds = (text != "never").then(|| duration::parse(text));
+    let seconds = (text != "never").then(|| duration::parse_lifetime(text));
     seconds.transpose().map_err(|why| {
         CommandError::usage(format!("--expires {text}: {why}"))
             .hint("for example: --expires 30d, --expires never")

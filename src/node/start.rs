@@ -36,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::handlers::{NodeHandlers, command_table};
+use super::http_port::HttpPort;
 use super::join::MembershipOrigin;
 use super::restart::InheritedState;
 use super::{NodeInner, VolumeName, restart, state_check};
@@ -290,23 +291,6 @@ fn use_content_disk(
         options.keep = KeepPolicy::None;
     }
     Ok(())
-}
-
-/// The TCP port. It is bound first, so that a wrong address or certificate costs no ticket.
-struct HttpPort {
-    listener: tokio::net::TcpListener,
-    tls: Option<Arc<http::PortCertificate>>,
-}
-
-impl HttpPort {
-    async fn bind(options: &NodeOptions) -> CommandResult<Self> {
-        let tls = match &options.tls {
-            Some(files) => Some(http::PortCertificate::load(files.clone())?),
-            None => None,
-        };
-        let listener = http::bind(options.listen).await?;
-        Ok(Self { listener, tls })
-    }
 }
 
 /// Applies `--join` on a node that was a member before this start.
