@@ -176,6 +176,39 @@ fn conflict_is_listed_and_resolved_on_all_nodes() {
 
 #[needs::fuse]
 #[test]
+fn both_versions_can_be_kept_unless_the_new_name_would_be_published() {
+    let lab = TestCluster::new();
+    let (a, b) = create_conflict(&lab);
+    let shown = a.read("d/f.txt");
+    let copy = a.read(&conflict_copy_path(&a));
+    let keep_both = ["resolve", "d/f.txt", "--keep-both", "--volume", "cell"];
+
+    a.write(".gitignore", "f.txt\n");
+    a.cli(&["sync"]);
+    let (code, said) = expect_failure(&a, &keep_both);
+    assert!(code == Some(1) && said.contains("would not hide"), "{said}");
+
+    a.write(".gitignore", "*.txt\n");
+    for taken in ["d/f (n1).txt", "d/f (n2).txt"] {
+        a.write(taken, "taken");
+    }
+    a.cli(&["sync"]);
+    let report = json(&a, &keep_both);
+    let kept = report["kept"][0].as_str().expect("a path");
+    assert!(kept.ends_with(" 2).txt"), "{report}");
+    wait_converged(&[&a, &b], "cell", SOON);
+    for node in [&a, &b] {
+        node.wait_for(kept, &copy);
+        assert_eq!(node.read("d/f.txt"), shown);
+        assert_eq!(
+            json(node, &["conflicts"])["conflicts"],
+            serde_json::json!([])
+        );
+    }
+}
+
+#[needs::fuse]
+#[test]
 fn a_directory_can_be_chosen_by_its_node() {
     let lab = TestCluster::new();
     let make_directory = |n: &RunningNode| fs::create_dir(n.at("k")).expect("made");

@@ -636,6 +636,72 @@ fn the_previous_version_precedes_a_save_that_removes_its_file() {
     assert_eq!(node.read("doc"), "old");
 }
 
+/// Runs each script in the folder, and commits it.
+fn commit_each(node: &RunningNode, scripts: &[&str]) {
+    for script in scripts {
+        harness::shell::sh(node.dir(), script);
+        node.cli(&["sync"]);
+    }
+}
+
+#[needs::fuse]
+#[test]
+fn the_previous_version_is_that_of_the_same_file_across_moves() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    // One file is spoiled before its directory takes the path of another, and one afterwards.
+    let scripts = [
+        "mkdir d next; for f in early late; do echo other >d/$f; echo good >next/$f; done",
+        "echo spoiled >next/early",
+        "mv d old",
+        "mv next d",
+        "echo spoiled >d/late",
+    ];
+    commit_each(&node, &scripts);
+    for path in ["d/early", "d/late"] {
+        let diff = node.cli(&["diff", path, "--volume", "cell"]);
+        assert!(diff.ends_with("-good\n+spoiled"), "{diff}");
+        node.cli(&["restore", path, "--volume", "cell", "--at", "previous"]);
+        assert_eq!(node.read(path), "good\n");
+    }
+    assert_eq!(node.read("old/early"), "other\n");
+}
+
+#[needs::fuse]
+#[test]
+fn restore_takes_several_paths_and_goes_on_after_a_failure() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    commit_each(&node, &["echo 1 | tee a b once", "echo 2 | tee a b"]);
+    let words = "restore a once b a --volume cell --at previous --json";
+    let answer = node.try_cli(&Vec::from_iter(words.split(' ')));
+    let said = String::from_utf8_lossy(&answer.stderr);
+    assert_eq!(answer.status.code(), Some(1), "{said}");
+    assert!(said.contains("no earlier version of /once"), "{said}");
+    assert_eq!([node.read("a"), node.read("b")], ["1\n", "1\n"]);
+
+    commit_each(&node, &["rm a b"]);
+    let report = json(&node, &["restore", "a", "b", "--volume", "cell"]);
+    assert_eq!(report["restored"][1]["path"], "b", "{report}");
+    assert_eq!([node.read("a"), node.read("b")], ["1\n", "1\n"]);
+}
+
+#[needs::fuse]
+#[test]
+fn a_time_of_day_is_a_local_time() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    commit_each(&node, &["echo 1 >a"]);
+    // Both pauses put a whole second between a commit and the time that is named.
+    let script = format!(
+        "export TZ=EAST-5:30; sleep 1.1; then=$(date +%T); sleep 1.1; echo 2 >a; {} restore a --at $then --state {}",
+        harness::program().display(),
+        node.state().display()
+    );
+    harness::shell::sh(node.dir(), &script);
+    assert_eq!(node.read("a"), "1\n");
+}
+
 #[needs::fuse]
 #[test]
 fn the_log_names_renames_and_temporary_files_are_listed_last() {

@@ -49,7 +49,9 @@ mod output;
 mod paths;
 mod purge;
 mod restart;
+mod restore;
 mod retention;
+mod revisions;
 mod secret;
 mod service;
 mod share;
@@ -138,7 +140,7 @@ enum CliCommand {
     Deleted(deleted::DeletedArgs),
     /// Bring back a deleted file, or an earlier version
     #[command(after_help = help::RESTORE_EXAMPLES)]
-    Restore(history::RestoreArgs),
+    Restore(restore::RestoreArgs),
     /// List files that were changed on two nodes at once
     Conflicts(conflicts::ConflictsArgs),
     /// Keep one version of such a file
@@ -212,7 +214,7 @@ impl CliCommand {
             Self::Log(a) => history::log(&a),
             Self::Diff(a) => history::diff(&a),
             Self::Deleted(a) => deleted::run(&a),
-            Self::Restore(a) => history::restore(&a),
+            Self::Restore(a) => restore::run(&a),
             Self::Conflicts(a) => conflicts::list(&a),
             Self::Resolve(a) => conflicts::resolve(&a),
             Self::Node(a) => a.run(),

@@ -16,8 +16,8 @@ use cellfs_services::handover::commands::{
 use cellfs_services::handover::forget::ForgetCommand;
 use cellfs_services::health::commands::{HealthCommand, StatusCommand, TrafficCommand};
 use cellfs_services::history::commands::{
-    CheckoutCommand, ConflictsCommand, DiffCommand, LogCommand, MergesCommand, ResolveCommand,
-    RestoreCommand,
+    CheckoutCommand, ConflictsCommand, DiffCommand, FixRevisionCommand, KeepBothCommand,
+    LogCommand, MergesCommand, ResolveCommand, RestoreCommand,
 };
 use cellfs_services::levels::commands::{ChangeObjectCommand, LocateCommand};
 use cellfs_services::lifecycle::{DetachCommand, RestartCommand, ShutdownCommand};
@@ -100,6 +100,11 @@ fn requests_keep_their_lines() {
     assert_line::<MergesCommand>(r#"{"v":1,"op":"merges","volume":"v","limit":7}"#);
     assert_line::<DiffCommand>(r#"{"v":1,"op":"diff","path":"f","a":"1h","b":"main"}"#);
     assert_line::<RestoreCommand>(r#"{"v":1,"op":"restore","path":"f","at":"1h"}"#);
+    assert_line::<RestoreCommand>(
+        r#"{"v":1,"op":"restore","path":"f","at":"1a2b","follows_file":true}"#,
+    );
+    assert_line::<FixRevisionCommand>(r#"{"v":1,"op":"fix-revision","volume":"v","at":"1h"}"#);
+    assert_line::<KeepBothCommand>(r#"{"v":1,"op":"keep-both","path":"f"}"#);
     assert_line::<ChunkReadCommand>(
         r#"{"v":1,"op":"chunk","volume":"v","manifest":"ab","offset":5,"waits_for_peers":true}"#,
     );

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use jiff::Timestamp;
-use jiff::civil::{Date, DateTime};
+use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::{Offset, TimeZone};
 
 /// Converts seconds since 1970. Commits can name any time, so years beyond 9999 are clamped.
@@ -46,6 +46,23 @@ pub fn lacks_zone(text: &str) -> bool {
     let text = text.trim();
     parse_absolute(text).is_some()
         && (text.len() == 10 || parse_absolute(&format!("{text}Z")).is_some())
+}
+
+/// Completes `14:30` or `14:30:05` to the last such local time that has begun by `now_s`, in a form that [`parse`] reads.
+#[must_use]
+pub fn complete_time_of_day(text: &str, now_s: i64) -> Option<String> {
+    complete_in(text, now_s, &TimeZone::system())
+}
+
+fn complete_in(text: &str, now_s: i64, zone: &TimeZone) -> Option<String> {
+    let (time, format) = ["%H:%M", "%H:%M:%S"]
+        .into_iter()
+        .find_map(|format| Some((Time::strptime(format, text).ok()?, format)))?;
+    let now = Timestamp::from_second(now_s).ok()?.to_zoned(zone.clone());
+    let on = |date: Date| date.to_datetime(time).to_zoned(zone.clone()).ok();
+    let today = on(now.date()).filter(|today| *today <= now);
+    let last = today.or_else(|| on(now.date().yesterday().ok()?))?;
+    Some(last.strftime(&format!("%FT{format}%:z")).to_string())
 }
 
 /// Parses `n` leading digits. Returns the number and the remaining text.
@@ -171,6 +188,26 @@ pub fn parse(text: &str, now: i64) -> Option<TimePeriod> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_of_day_is_the_last_local_one() {
+        let now_s = parse("2026-11-21T10:00:30+01:00", 0).unwrap().first_ms / 1000;
+        let zone = TimeZone::fixed(Offset::constant(1));
+        for (text, expected) in [
+            ("9:05", Some("2026-11-21T09:05+01:00")),
+            ("10:00", Some("2026-11-21T10:00+01:00")),
+            ("10:00:31", Some("2026-11-20T10:00:31+01:00")),
+            ("24:00", None),
+            ("10", None),
+            ("10:00pm", None),
+        ] {
+            assert_eq!(
+                complete_in(text, now_s, &zone).as_deref(),
+                expected,
+                "{text}"
+            );
+        }
+    }
 
     #[test]
     fn formatting_matches_the_date_command() {

@@ -12,7 +12,8 @@ use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::history::commands::{
-    CheckoutCommand, ConflictsCommand, MergesCommand, RequestedResolution, ResolveCommand,
+    CheckoutCommand, ConflictsCommand, KeepBothCommand, MergesCommand, RequestedResolution,
+    ResolveCommand,
 };
 use cellfs_services::history::reports::{ChangeReport, ConflictCheckout};
 use cellfs_services::members::commands::MembersCommand;
@@ -183,7 +184,7 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
     stores.iter().copied().for_each(explain_store);
     if all.len() > commands.len() + mixed.len() + stores.len() {
         print_note(
-            "To keep one version: cellfs resolve PATH --take NODE. To combine them: cellfs resolve PATH --edit",
+            "To keep one version: cellfs resolve PATH --take NODE. To combine them: cellfs resolve PATH --edit. To keep both: cellfs resolve PATH --keep-both",
         );
     }
     Ok(())
@@ -218,7 +219,7 @@ fn explain_store(conflict: &ConflictReport) {
 }
 
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("choice").args(["take", "edit"]).required(true))]
+#[command(group = clap::ArgGroup::new("choice").args(["take", "edit", "keep_both"]).required(true))]
 pub(super) struct ResolveArgs {
     /// The file or store: a path in a mounted folder, or relative to the root of --volume
     path: PathBuf,
@@ -229,6 +230,9 @@ pub(super) struct ResolveArgs {
     /// Merge the versions in $EDITOR
     #[arg(long)]
     edit: bool,
+    /// Keep every version, and give each conflict copy an ordinary name
+    #[arg(long)]
+    keep_both: bool,
     #[command(flatten)]
     volume: VolumeArgs,
     #[command(flatten)]
@@ -249,10 +253,16 @@ pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
                 seen: Vec::new(),
             })?
         }
+        None if args.keep_both => client.call(&KeepBothCommand(of))?,
         None => edit(client, &args.show.state, of)?,
     };
-    args.show
-        .print(&done, |change| print_change(change, "resolved"))?;
+    args.show.print(&done, |change| {
+        print_change(change, "resolved")?;
+        let mut kept = change.kept.iter();
+        kept.try_for_each(|path| {
+            print_line(format!("the other version is now {}", path.for_shell()))
+        })
+    })?;
     if let Some(store) = done.store.filter(|store| store.changed) {
         print_note(format!(
             "The store had changed since its sides met. {} shows it as it was before this command",

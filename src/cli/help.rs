@@ -78,6 +78,7 @@ pub(super) const RESTORE_EXAMPLES: &str = "Examples:
 
 pub(super) const RESOLVE_EXAMPLES: &str = "Examples:
   cellfs resolve notes.txt --take laptop   Keep the version that the node laptop wrote
+  cellfs resolve notes.txt --keep-both     Keep both versions, under two names
   cellfs resolve notes.txt --edit          Combine the versions in an editor";
 
 /// The arguments that `cellfs mount -h` shows.

@@ -19,6 +19,7 @@ use clap::Args;
 use serde::Serialize;
 
 use super::args::{OutputArgs, VolumeArgs};
+use super::history::name_changed_paths;
 use super::output::{TextTable, Tone, format_time, or_text, print_line, print_omitted};
 use super::paths::quoted;
 use super::volume_paths::resolve_path;
@@ -95,7 +96,7 @@ pub(super) fn run(args: &InfoArgs) -> CommandResult<()> {
     }
     let mut client = args.show.connect()?;
     let of = resolve_path(&mut client, &args.path, &args.volume)?;
-    let info = gather(&mut client, of.clone())?;
+    let info = gather(&mut client, of.clone(), &args.show)?;
     let is_shown = info.conflicts.conflicts > 0 || info.facts.shown.is_some();
     if info.facts.kind == "absent" && !is_shown {
         let path = quoted(&args.path);
@@ -114,7 +115,11 @@ pub(super) fn run(args: &InfoArgs) -> CommandResult<()> {
     args.show.print(&info, print_info)
 }
 
-fn gather(client: &mut ControlClient, of: PathRequest) -> CommandResult<PathInfo> {
+fn gather(
+    client: &mut ControlClient,
+    of: PathRequest,
+    show: &OutputArgs,
+) -> CommandResult<PathInfo> {
     let volume = of.volume.clone();
     let path = of.path.clone();
     let mut info = PathInfo {
@@ -133,10 +138,12 @@ fn gather(client: &mut ControlClient, of: PathRequest) -> CommandResult<PathInfo
         limit: 1,
     };
     // A conflict copy has no history of its own, and a directory has none without git.
-    info.changed = client
-        .call(&last)
-        .ok()
-        .and_then(|mut entries| entries.pop());
+    let mut entries = client.call(&last).unwrap_or_default();
+    // As in the log, programs get the subject of a directory's commit.
+    if !show.json {
+        name_changed_paths(client, &last, &mut entries);
+    }
+    info.changed = entries.pop();
     info.conflicts = client
         .call(&ConflictsCommand {
             volume,
@@ -191,16 +198,19 @@ fn print_links(shared: &PathLinks, path: &VolumePath) -> CommandResult<()> {
 
 fn print_info(info: &PathInfo) -> CommandResult<()> {
     let facts = &info.facts;
-    let name = if info.path.is_root() {
-        "The folder".to_owned()
-    } else {
-        info.path.to_string()
-    };
+    let name = &info.path;
     if let Some(local) = &facts.local {
         return large_files::print_local(local);
     }
     print_line(match (facts.size, facts.kind.as_str()) {
         (Some(size), _) => format!("{name} is a file of {}.", format_bytes(size)),
+        (_, "directory") if info.path.is_root() => match facts.large_files {
+            0 => "The folder has no large files.".to_owned(),
+            count => format!(
+                "The folder has {}.",
+                format_count(count, "large file", "large files")
+            ),
+        },
         (_, "directory") => match facts.large_files {
             0 => format!("{name} is a directory without large files."),
             count => format!(

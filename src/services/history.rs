@@ -4,6 +4,7 @@ pub mod commands;
 mod conflicts;
 mod deleted;
 mod diff;
+mod keep_both;
 pub mod reports;
 pub(crate) mod restore;
 mod stores;

@@ -48,6 +48,8 @@ pub struct RestoreSource<'a> {
     pub snapshot: &'a VolumeSnapshot,
     /// The user's name for the state.
     pub spec: &'a str,
+    /// Whether the file that is at the path now precedes the one that had the path then.
+    pub follows_file: bool,
     /// The manifest heads of the large files for which the snapshot has git-lfs pointers, by pointer.
     pub pointers: &'a HashMap<Oid, Oid>,
     /// Tells whether the content of an entry can be read.
@@ -186,14 +188,16 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
         }
     }
 
-    /// Returns the snapshot's entry at `path`. Falls back to the old entry of the file now at
-    /// `path`.
+    /// Returns the snapshot's entry at `path`, or the old entry of the file that is at `path` now.
     fn find_old_entry(&self, path: &VolumePath) -> HistoryResult<Option<SnapshotEntry>> {
-        if let Some(e) = self.find_at(path)? {
-            return Ok(Some(e));
+        let at_path = self.find_at(path)?;
+        if at_path.is_some() && !self.source.follows_file {
+            return Ok(at_path);
         }
-        let found = self.sight.lookup_path(&path.names())?;
-        found.map_or(Ok(None), |now| self.snapshot.find_file(now.id()))
+        match self.sight.lookup_path(&path.names())? {
+            Some(now) => self.snapshot.find_file(now.id()),
+            None => Ok(at_path),
+        }
     }
 
     /// Returns the snapshot's entry at `path`, even if a directory above it had another name then.

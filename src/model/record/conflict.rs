@@ -17,14 +17,20 @@ const EXTENSION_MAX: usize = 32;
 /// Returns the conflict-copy name for the original name `of`.
 #[must_use]
 pub fn name(of: &EntryName, hex: &str) -> EntryName {
+    insert_before_extension(of, &[MARK, hex.as_bytes()].concat())
+}
+
+/// Returns the original name of `of` with an addition, and shortens the stem if the result would be too long.
+#[must_use]
+pub fn insert_before_extension(of: &EntryName, addition: &[u8]) -> EntryName {
     let plain = parse(of).map_or_else(|| of.as_bytes().to_vec(), |(plain, _)| plain);
     let dot = plain.iter().rposition(|b| *b == b'.').filter(|at| {
         let extension = plain.len() - at - 1;
         *at > 0 && (1..=EXTENSION_MAX).contains(&extension)
     });
     let (stem, extension) = plain.split_at(dot.unwrap_or(plain.len()));
-    let max_len = NAME_BYTES_MAX.saturating_sub(MARK.len() + hex.len() + extension.len());
-    let bytes = [shorten(stem, max_len), MARK, hex.as_bytes(), extension].concat();
+    let max_len = NAME_BYTES_MAX.saturating_sub(addition.len() + extension.len());
+    let bytes = [shorten(stem, max_len), addition, extension].concat();
     EntryName::new(bytes).unwrap_or_else(|_| of.clone())
 }
 

@@ -69,6 +69,11 @@ pub struct ResolveCommand {
 }
 command!(ResolveCommand, "resolve" => ChangeReport, ENDS_WITH_CLIENT);
 
+/// Resolves a conflict by giving each copy an ordinary name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeepBothCommand(pub PathRequest);
+command!(KeepBothCommand, "keep-both" => ChangeReport, ENDS_WITH_CLIENT);
+
 /// The version chosen to resolve a conflict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -96,6 +101,9 @@ pub struct RestoreCommand {
     pub of: PathRequest,
     /// The source state: a time, a commit, a branch or a tag.
     pub at: String,
+    /// Restores the file that is at the path now, even if another file had the path in that state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_file: bool,
 }
 command!(RestoreCommand, "restore" => ChangeReport, NO_TIMEOUT, ENDS_WITH_CLIENT);
 
@@ -103,6 +111,16 @@ command!(RestoreCommand, "restore" => ChangeReport, NO_TIMEOUT, ENDS_WITH_CLIENT
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PreviewRestoreCommand(pub RestoreCommand);
 command!(PreviewRestoreCommand, "preview-restore" => RestorePreview, NO_TIMEOUT, ENDS_WITH_CLIENT);
+
+/// Replaces a relative time by the moment that it means now. Any other revision stays as it is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FixRevisionCommand {
+    /// The volume. Defaults to the node's volume.
+    pub volume: Option<VolumeName>,
+    /// The revision.
+    pub at: String,
+}
+command!(FixRevisionCommand, "fix-revision" => String);
 
 /// Brings back the last version of a deleted file or directory: a restore without a revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,6 +166,9 @@ pub struct DiffCommand {
     pub a: String,
     /// The new state.
     pub b: String,
+    /// Compares the file that is at the path now, even if another file had the path in those states.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_file: bool,
 }
 command!(DiffCommand, "diff" => DiffCheckout);
 
@@ -166,6 +187,14 @@ impl HistoryService {
         table.add_blocking(self, |this, command| this.merges(&command));
         table.add_blocking(self, |this, command| this.diff(&command));
         table.add_blocking(self, Self::list_deleted);
+        table.add_blocking(self, |this, FixRevisionCommand { volume, at }| {
+            let volume = this.volumes.require_received(volume)?;
+            Ok(this.volumes.history(&volume).fix_relative_time(&at)?)
+        });
+        table.add_blocking(self, |this, KeepBothCommand(of)| {
+            this.members.refuse_if_read_only()?;
+            this.keep_both(of)
+        });
         table.add_blocking(self, |this, PreviewRestoreCommand(command)| {
             this.members.refuse_if_read_only()?;
             this.preview_restore(&command)

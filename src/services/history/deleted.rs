@@ -215,7 +215,11 @@ impl HistoryService {
             || history.last_state(&history_tip(&volume.view()), &of.path, &is_transient_path);
         let last = volume.repo().read_across_prunes(find)?;
         let at = last.revision;
-        let mut report = self.restore(&RestoreCommand { of, at })?;
+        let mut report = self.restore(&RestoreCommand {
+            of,
+            at,
+            follows_file: false,
+        })?;
 
         let reason = SkipReason::DeletedEarlier;
         let missed = last.deleted_earlier.into_iter();

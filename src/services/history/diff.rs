@@ -108,7 +108,7 @@ impl HistoryService {
             .filter(|entry| entry.dir.is_none())
             .and_then(|entry| entry.id);
         let find = |past: &VolumeSnapshot| match (past.find(path)?, renamed) {
-            (None, Some(id)) => past.find_file(id),
+            (found, Some(id)) if found.is_none() || what.follows_file => past.find_file(id),
             (found, _) => Ok(found),
         };
         let x = find(&a)?;

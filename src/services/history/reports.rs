@@ -31,6 +31,9 @@ pub struct LogEntry {
     /// The previous path of a moved file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<VolumePath>,
+    /// An id that is equal for equal content. Only in a file's history, and not for a deletion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content: Option<String>,
     /// The version is older than the retention policy, and its content is gone.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expired: bool,
@@ -175,6 +178,9 @@ pub struct ChangeReport {
     /// The further such files that did not fit the report.
     #[serde(default)]
     pub more_skipped: u64,
+    /// The new paths of the conflict copies that `resolve` has kept.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept: Vec<VolumePath>,
     /// Set if `resolve` has settled a store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<SettledStore>,

@@ -65,6 +65,8 @@ fn key_of(entry: &SnapshotEntry) -> EntryKey {
 struct RestorableContent {
     volume: Arc<Volume>,
     past: VolumeSnapshot,
+    /// See [`RestoreSource::follows_file`].
+    follows_file: bool,
     /// See [`RestoreSource::pointers`].
     pointers: HashMap<Oid, Oid>,
     /// The entries that must not come back to their paths.
@@ -171,6 +173,7 @@ impl RestorableContent {
         RestoreSource {
             snapshot: &self.past,
             spec,
+            follows_file: self.follows_file,
             pointers: &self.pointers,
             is_readable,
         }
@@ -185,7 +188,8 @@ impl RestorableContent {
     ) -> HistoryResult<Vec<SkippedPath>> {
         let keys: HashSet<_> = entries.iter().map(key_of).collect();
         // A file may have had another name then.
-        let start = self.past.find(top)?.or_else(|| entries.first().cloned());
+        let at_path = self.past.find(top)?.filter(|_| !self.follows_file);
+        let start = at_path.or_else(|| entries.first().cloned());
         let mut stack = Vec::from_iter(
             start
                 .filter(|_| !keys.is_empty())
@@ -386,6 +390,7 @@ impl HistoryService {
             volume,
             past,
             barred,
+            follows_file: request.follows_file,
             pointers: HashMap::new(),
             damaged: HashSet::new(),
             large: None,
@@ -479,7 +484,7 @@ impl HistoryService {
                     removed: plan.removed,
                     more_skipped,
                     skipped,
-                    store: None,
+                    ..ChangeReport::default()
                 },
                 changes: plan.changes,
             })

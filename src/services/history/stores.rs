@@ -38,7 +38,7 @@ enum ChosenState {
     SingleFile,
 }
 
-fn find_store(
+pub(super) fn find_store(
     history: &VolumeHistory,
     now: &HistoryTip,
     path: &VolumePath,

@@ -245,6 +245,7 @@ impl HistoryService {
                 what: e.what.iter().map(|w| (*w).to_owned()).collect(),
                 path: Some(e.path),
                 from: e.from,
+                content: e.content.map(|(_, blob)| blob.to_string()),
                 expired: matches!(refusal, Some(VolumeError::Expired)),
                 purged: matches!(refusal, Some(VolumeError::Purged)),
             }

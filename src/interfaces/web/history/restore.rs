@@ -94,6 +94,7 @@ pub(crate) async fn apply(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> 
         .run(RestoreCommand {
             of: place.to_command(),
             at,
+            follows_file: false,
         })
         .await?;
     let skipped = report.skipped.len() as u64 + report.more_skipped;

@@ -53,6 +53,7 @@ impl VolumeHistory {
         let source = RestoreSource {
             snapshot,
             spec: "",
+            follows_file: false,
             pointers: &HashMap::new(),
             is_readable: &|entry| {
                 is_readable((entry.kind, entry.blob))

@@ -59,6 +59,7 @@ pub(super) fn restore(
         let source = cellfs_model::history::restore::RestoreSource {
             snapshot: &past,
             spec: &at,
+            follows_file: false,
             pointers: &Default::default(),
             is_readable: &|_| true,
         };
