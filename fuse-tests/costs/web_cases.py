@@ -1,5 +1,7 @@
 """Costly requests to the web page and to links."""
 
+import base64
+import html
 import io
 import os
 import random
@@ -128,6 +130,26 @@ def post_forms(page, build, status, count=1):
     return action
 
 
+def edit_at_once(node):
+    """Each edit has as many lines as a text can hold, and all but the first must be merged."""
+    original = shuffled_lines(0, 16, 128 * KIB)
+    node.write("text", original)
+    browser = Browser(node)
+    form = browser.get("edit?path=text").expect(200).body.decode()
+    action = html.unescape(re.search(r'action="(edit\?[^"]+)"', form)[1])
+
+    def save(number):
+        fields = {
+            "original": base64.urlsafe_b64encode(original).rstrip(b"="),
+            "text": shuffled_lines(number + 1, 16, 128 * KIB),
+        }
+        return browser.post(action, urllib.parse.urlencode(fields))
+
+    statuses = {answer.status for answer in at_once(20, save)}
+    assert statuses - {429} == {303}, statuses
+    browser.post(action, "text=" + "a" * 3 * MIB).expect(400)
+
+
 def sign_in_as_strangers(node):
     for answer in at_once(300, lambda _: node.request("POST", PAGES + "sign-in", b"a&" * 32 * KIB, FORM)):
         assert answer.status in (400, 403), answer
@@ -179,6 +201,7 @@ CASES = [
     Case("selection_too_long", post_forms("selection", lambda: "pick=readme&" * 80_000, 400)),
     Case("forms_with_many_fields", post_forms("selection", lambda: "a&" * 500_000, 400, 60)),
     Case("form_too_long", post_forms("selection", lambda: "a" * 2 * MIB, 400)),
+    Case("edits_of_one_text", edit_at_once),
     Case("forms_of_strangers", sign_in_as_strangers),
     Case("qr_code_of_a_long_link", draw_a_long_link),
     Case("long_passwords", guess_passwords),

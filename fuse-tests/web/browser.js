@@ -67,6 +67,14 @@ function untilFile(node, name, content) {
   return until(`${name} on ${node}`, async () => (await read()) === content);
 }
 
+/**
+ * The browser's viewer of PDF loads its own parts from `chrome:` addresses.
+ * @param {URL} address
+ */
+function isLocal(address) {
+  return ["127.0.0.1", ""].includes(address.hostname) || address.protocol.startsWith("chrome");
+}
+
 /** Opens a page with cookies of its own. */
 async function newPage(javaScriptEnabled = true) {
   browser ??= chromium.launch({ executablePath: cell.chromium, args: ["--disable-gpu", "--disable-quic"] });
@@ -78,7 +86,7 @@ async function newPage(javaScriptEnabled = true) {
   });
   context.on("weberror", (it) => incidents.push(String(it.error())));
   context.on("console", (it) => it.text().includes("Content Security Policy") && incidents.push(it.text()));
-  context.on("request", (it) => ["127.0.0.1", ""].includes(new URL(it.url()).hostname) || incidents.push(it.url()));
+  context.on("request", (it) => isLocal(new URL(it.url())) || incidents.push(it.url()));
   return context.newPage();
 }
 

@@ -169,6 +169,97 @@ test("Markdown is rendered in an origin of its own, and hostile parts stay text"
   await opened.close();
 });
 
+/**
+ * Returns a PDF of one page with a line of text.
+ * @param {string} text
+ */
+function typesetPdf(text) {
+  const stream = `BT /F 36 Tf 60 720 Td (${text}) Tj ET`;
+  const objects = [
+    "<</Type/Catalog/Pages 2 0 R>>",
+    "<</Type/Pages/Kids[3 0 R]/Count 1>>",
+    "<</Type/Page/Parent 2 0 R/MediaBox[0 0 595 842]/Contents 4 0 R/Resources<</Font<</F 5 0 R>>>>>>",
+    `<</Length ${stream.length}>>stream\n${stream}\nendstream`,
+    "<</Type/Font/Subtype/Type1/BaseFont/Helvetica>>",
+  ];
+  let pdf = "%PDF-1.4\n";
+  let table = "xref\n0 6\n0000000000 65535 f \n";
+  for (const [index, object] of objects.entries()) {
+    table += `${String(pdf.length).padStart(10, "0")} 00000 n \n`;
+    pdf += `${index + 1} 0 obj\n${object}\nendobj\n`;
+  }
+  return `${pdf}${table}trailer\n<</Size 6/Root 1 0 R>>\nstartxref\n${pdf.length}\n%%EOF\n`;
+}
+
+test("a PDF opens in the browser's viewer, which learns no secret", async () => {
+  write("papers/invoice.pdf", typesetPdf("Invoice 2026"));
+  write("papers/page.pdf", "<script>alert(1)</script>");
+  const address = share("papers");
+  const guest = await visit(`${address}invoice.pdf`);
+  const findViewer = () => guest.frames().find((it) => it.url().startsWith("chrome-extension:"));
+  await until("the viewer", findViewer);
+  // Without its toolbar, the viewer shows nothing but the pages themselves.
+  const readState = () => findViewer()?.evaluate('document.querySelector("pdf-viewer")?.loadState_');
+  await until("the document", async () => (await readState()) === "success");
+  assert.match((await guest.locator("iframe").getAttribute("src")) ?? "", /^blob:http:\/\/127\.0\.0\.1:\d+\/[\da-f-]{36}#/);
+  await inspect(guest, "pdf");
+  await guest.goto(`${address}page.pdf`);
+  await until("the viewer, and no page", findViewer);
+  await guest.close();
+
+  const plain = await visit(`${address}invoice.pdf`, false);
+  await sees("Download the file instead", plain);
+  await plain.close();
+});
+
+test("an edited text keeps its line ends, and merges with a concurrent change", async () => {
+  const lines = ["", "</textarea> &amp;", "two", "three", "four", "five", "six", ""];
+  const stored = (/** @type {string[]} */ all) => `\ufeff${all.join("\r\n")}`;
+  write("notes/list.txt", stored(lines));
+  await untilFile("desktop", "notes/list.txt", stored(lines));
+  await go(page, "files?path=notes/list.txt");
+  await follow(link("Edit"));
+  const editor = page.getByLabel("Text of list.txt");
+  assert.equal(await editor.inputValue(), lines.join("\n"));
+  await inspect(page, "editor");
+  await follow(button("Save"));
+  await sees("nothing was saved");
+
+  await follow(link("Edit"));
+  await editor.fill(lines.with(2, "zwei Äpfel").join("\n"));
+  fs.writeFileSync(at("desktop", "notes/list.txt"), stored(lines.with(6, "sechs")));
+  await untilFile("laptop", "notes/list.txt", stored(lines.with(6, "sechs")));
+  await follow(button("Save"));
+  await sees("also changed elsewhere");
+  await untilFile("desktop", "notes/list.txt", stored(lines.with(2, "zwei Äpfel").with(6, "sechs")));
+  await inspect(page, "edited");
+
+  await follow(link("Edit"));
+  await editor.fill("x".repeat(300_000));
+  await button("Save").click();
+  await sees("nothing was saved");
+  await editor.fill("from the page");
+  write("notes/list.txt", "from the folder");
+  await follow(button("Save"));
+  const read = (/** @type {string} */ name) => fs.readFileSync(at("laptop", `notes/${name}`), "utf8");
+  assert.deepEqual(fs.readdirSync(at("laptop", "notes")).map(read).sort(), ["from the folder", "\ufefffrom the page"]);
+  cli("laptop", "resolve", at("laptop", "notes/list.txt"), "--keep-both");
+
+  write("notes/latin.txt", Buffer.from("K\xf6ln", "latin1"));
+  write("notes/long.txt", "x".repeat(300_000));
+  for (const name of ["latin.txt", "long.txt"]) {
+    await go(page, `files?path=notes/${name}`);
+    assert.equal(await link("Edit").count(), 0);
+    assert.equal(await go(page, `edit?path=notes/${name}`), 400);
+  }
+  const guest = await visit(`${share("notes")}list.txt`);
+  assert.equal(await link("Edit", guest).count(), 0);
+  assert.equal(await go(guest, "edit?path=list.txt"), 403);
+  const body = "text=overwritten";
+  assert.equal(await guest.evaluate(async (body) => (await fetch("edit?path=list.txt&seen=x", { method: "POST", body })).status, body), 403);
+  await guest.close();
+});
+
 test("a selection is downloaded, moved and deleted, and outlasts an update", async () => {
   for (const name of ["a.txt", "b & c.txt", "d/e.txt", "f.txt"]) write(`work/${name}`, name);
   await go(page, "files?path=work");

@@ -1,6 +1,7 @@
 //! The view Files: a directory or a file, in the present or at an earlier time.
 
 pub(super) mod archive;
+pub(super) mod editor;
 pub(super) mod edits;
 mod entries;
 mod file_page;

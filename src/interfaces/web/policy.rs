@@ -11,7 +11,7 @@ use super::sessions::SESSION_LIFETIME;
 const COOKIE_NAME: &str = "cellfs-session";
 
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-    img-src 'self'; media-src 'self'; frame-src 'self'; connect-src 'self'; \
+    img-src 'self'; media-src 'self'; frame-src 'self' blob:; connect-src 'self'; \
     form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// The policy of rendered content, which has an origin of its own, runs nothing and loads nothing.
@@ -65,8 +65,9 @@ pub(super) fn check_origin(headers: &HeaderMap, public: Option<&PublicUrl>) -> P
         None => text("origin").is_some_and(is_own),
     };
     is_same_origin.then_some(()).ok_or_else(|| {
-        PageError::forbidden("the request comes from another site, so nothing was changed")
-            .hint("behind a proxy, start the node with --public-url")
+        PageError::forbidden("the request comes from another site, so nothing was changed").hint(
+            "behind a proxy, the node's setting public-url must have the address of this page",
+        )
     })
 }
 

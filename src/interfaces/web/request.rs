@@ -335,12 +335,21 @@ impl VolumePlace<'_> {
         seen: Option<String>,
         content: &mut dyn UploadSource,
     ) -> PageResult<()> {
-        let is_new = seen.is_none();
         let conditions = RequestConditions {
-            if_none_match: is_new.then(|| vec!["*".to_owned()]),
+            if_none_match: seen.is_none().then(|| vec!["*".to_owned()]),
             if_match: seen.map(|tag| vec![tag]),
             ..RequestConditions::default()
         };
+        self.write(edit, conditions, content).await
+    }
+
+    pub(super) async fn write(
+        &self,
+        edit: PathEdit,
+        conditions: RequestConditions,
+        content: &mut dyn UploadSource,
+    ) -> PageResult<()> {
+        let is_new = conditions.if_none_match.is_some();
         let path = self.path.clone();
         let operation = WriteOperation::Paths(vec![PathChange {
             path,

@@ -10,7 +10,9 @@ use hyper::{Method, Request, Response, StatusCode};
 
 use super::cell::{copies, machines, mirrors, phone, retention, tokens};
 use super::error::{PageError, PageResult};
-use super::files::{archive, edits, markdown, selection, share, streams, thumbnail, upload};
+use super::files::{
+    archive, editor, edits, markdown, selection, share, streams, thumbnail, upload,
+};
 use super::history::{change, deleted, restore};
 use super::layout::{self, ActionOutcome, PageView};
 use super::request::{FORM_BYTES_MAX, PageRequest, read_form};
@@ -67,9 +69,12 @@ async fn post(
     let outcome = match page {
         "upload" => upload::receive(request, &head.headers, body).await?,
         _ => {
-            request
-                .fields
-                .extend(read_form(body, FORM_BYTES_MAX).await?);
+            let bytes_max = if page == "edit" && request.may_write() {
+                editor::FORM_BYTES_MAX
+            } else {
+                FORM_BYTES_MAX
+            };
+            request.fields.extend(read_form(body, bytes_max).await?);
             // An address could not hold a long selection, so this one `POST` asks or downloads.
             if page == "selection" {
                 return selection::answer(&request.place()?).await;
@@ -124,7 +129,7 @@ async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
 
     // The pages about the cell are cheap, and may wait for other nodes.
     let _turn = match page {
-        "files" | "history" | "change" | "deleted" | "restore" | "conflicts" => {
+        "files" | "edit" | "history" | "change" | "deleted" | "restore" | "conflicts" => {
             Some(request.gateway.page_queue.enter().await)
         }
         _ => None,
@@ -133,6 +138,7 @@ async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
         "overview" if request.grant.is_unscoped() => return overview::show(request).await,
         "files" => return files::show(&request.place()?).await,
         "new-folder" => return Ok(edits::ask_new_folder(&request.place()?)),
+        "edit" => return editor::ask(&request.place()?).await,
         "rename" => return edits::ask_rename(&request.place()?).await,
         "delete" => return edits::ask_delete(&request.place()?).await,
         "history" => return history::show(&request.place()?).await,
@@ -163,6 +169,7 @@ async fn act(request: &PageRequest, page: &str) -> PageResult<ActionOutcome> {
     match page {
         "files" => return Ok(files::navigate(&request.place()?)),
         "new-folder" => return edits::make_folder(&request.place()?).await,
+        "edit" => return editor::save(&request.place()?).await,
         "rename" => return edits::rename(&request.place()?).await,
         "delete" => return edits::delete(&request.place()?).await,
         "delete-selected" => return selection::delete(&request.place()?).await,

@@ -145,6 +145,7 @@ function show(page) {
     replaceContent(view, freshView);
   }
   fillProgressBars();
+  showPdf();
 }
 
 /** @param {boolean} isOffline */
@@ -201,6 +202,9 @@ function listen() {
 
 // Forms
 
+/** Whether the node has accepted a form of this page. */
+let isSubmitted = false;
+
 /**
  * Sends a form, and shows a refusal in the form, so that its input stays.
  * @param {HTMLFormElement} form
@@ -215,10 +219,22 @@ async function submit(form) {
   form.querySelector(".problem")?.remove();
   const response = await fetch(form.action, { method: "POST", headers: FROM_SCRIPT, body }).catch(() => undefined);
   const next = response?.headers.get("Cellfs-Next");
-  if (next) return location.assign(new URL(next, form.action));
-  if (response?.headers.has("Cellfs-Signed-Out")) return location.reload();
-  form.append(problemOf((await response?.text()) ?? ""));
+  if (next) {
+    isSubmitted = true;
+    return location.assign(new URL(next, form.action));
+  }
+  const isSignedOut = response?.headers.has("Cellfs-Signed-Out");
+  if (isSignedOut && !hasUnsavedText()) return location.reload();
+  const ended = "Your session has ended, so this was not saved. Copy your text, and reload the page to sign in.";
+  const problem = isSignedOut ? create("p", "notice red problem", ended) : problemOf((await response?.text()) ?? "");
+  form.append(problem);
+  problem.scrollIntoView({ block: "nearest" });
   form.ariaBusy = null;
+}
+
+function hasUnsavedText() {
+  const editor = document.getElementById("editor");
+  return editor instanceof HTMLTextAreaElement && editor.value !== editor.defaultValue;
 }
 
 /** @param {Element} button */
@@ -265,6 +281,29 @@ function explainUnplayable() {
   for (const player of all("audio, video")) {
     if (player instanceof HTMLMediaElement && player.error) player.nextElementSibling?.removeAttribute("hidden");
   }
+}
+
+/** The address of the copy that the viewer shows. */
+let pdfAddress = "";
+
+/** Replaces the remark that stands for a PDF with the browser's viewer. */
+async function showPdf() {
+  const [remark] = all("[data-pdf]");
+  const source = remark?.dataset.pdf;
+  if (!source || !navigator.pdfViewerEnabled) return;
+  remark.removeAttribute("data-pdf");
+  remark.textContent = "Loading the preview…";
+  const response = await fetch(source, { headers: FROM_SCRIPT }).catch(() => undefined);
+  const isContent = response?.ok && response.headers.has("Content-Disposition");
+  const bytes = isContent ? await response.blob().catch(() => undefined) : undefined;
+  if (!remark.isConnected) return;
+  if (!bytes) return remark.replaceChildren("The preview could not be loaded. Reload the page to try again.");
+  URL.revokeObjectURL(pdfAddress);
+  // The fixed type keeps the browser from running other content as a page.
+  pdfAddress = URL.createObjectURL(new Blob([bytes], { type: "application/pdf" }));
+  // The viewer's own toolbar would show and save the file under the random name of the copy.
+  const viewer = { src: `${pdfAddress}#toolbar=0&view=FitH`, title: remark.dataset.title, referrerPolicy: "no-referrer" };
+  remark.replaceWith(Object.assign(create("iframe", "preview"), viewer));
 }
 
 // Uploads
@@ -445,9 +484,10 @@ addEventListener("dragover", drag);
 addEventListener("dragleave", drag);
 addEventListener("drop", drag);
 addEventListener("beforeunload", (event) => {
-  if (uploadsLeft > 0) event.preventDefault();
+  if (uploadsLeft > 0 || (hasUnsavedText() && !isSubmitted)) event.preventDefault();
 });
 addEventListener("pageshow", () => {
+  isSubmitted = false;
   for (const form of all("[aria-busy]")) form.ariaBusy = null;
   countPicked();
 });
@@ -456,6 +496,7 @@ document.addEventListener("visibilitychange", listen);
 localizeTimes(document);
 fillProgressBars();
 explainUnplayable();
+showPdf();
 document.getElementById("outcome")?.focus();
 listen();
 if (pollSeconds) setInterval(update, 1000 * pollSeconds);

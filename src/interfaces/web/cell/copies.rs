@@ -62,8 +62,10 @@ fn node_table(report: &LayoutReport) -> Markup {
                     "all" => "Every large file",
                     "share" if report.status.number == CopyNumber::All => "Every large file",
                     "share" => "Its share",
-                    "" => "Unknown",
-                    other => code { "--keep " (name(other)) },
+                    "pinned" => "Pinned files",
+                    "tagged" => "Pinned files, and those of its tags",
+                    "none" => "No large file",
+                    _ => "Unknown",
                 } }
                 @if has_amounts {
                     td data-label="Holds" { (node.held.map_or_else(|| "Unknown".to_owned(), describe_total)) }

@@ -7,8 +7,8 @@ use cellfs_services::levels::reports::LocateReport;
 use maud::{Markup, html};
 
 use super::order::FolderOrder;
-use super::preview::{SHOWN_BYTES_MAX, ShownContent, is_picture, picture_type};
-use super::{common_actions, markdown, past_notice, sorted_part};
+use super::preview::{SHOWN_BYTES_MAX, ShownContent, is_picture, pdf_viewer, picture_type};
+use super::{common_actions, editor, markdown, past_notice, sorted_part};
 use crate::web::error::PageResult;
 use crate::web::layout::{MainTab, PageView};
 use crate::web::request::VolumePlace;
@@ -21,7 +21,12 @@ pub(super) async fn show(
     content: StoredContent,
 ) -> PageResult<PageView> {
     let is_short = matches!(&content, StoredContent::Buffered(bytes) if (1..=SHOWN_BYTES_MAX).contains(&bytes.len()));
-    let preview = ShownContent::new(place, at, file, content).await;
+    let may_change = place.request.may_write() && at.is_none();
+    let is_editable = may_change && editor::editable_text(file, &content).is_some();
+    let preview = match pdf_viewer(place, at, file) {
+        Some(viewer) => ShownContent::Other(viewer),
+        None => ShownContent::new(place, at, file, content).await,
+    };
     let is_markdown =
         is_short && markdown::is_markdown(place) && matches!(preview, ShownContent::Text(_));
     let shows_source = place.request.fields.has("source");
@@ -40,12 +45,13 @@ pub(super) async fn show(
         header.title {
             div { (breadcrumbs(place, "files", at)) h1 { (name(place.name())) } }
             div.actions {
+                a.button.primary href=(place.link("content").at(at)) { (icon(PageIcon::Download)) "Download" }
                 (common_actions(place, at))
-                @if place.request.may_write() && at.is_none() {
+                @if is_editable { a.button href=(place.link("edit")) { (icon(PageIcon::Pencil)) "Edit" } }
+                @if may_change {
                     a.button href=(place.link("rename")) { (icon(PageIcon::Pencil)) "Rename" }
                     a.button href=(place.link("delete")) { (icon(PageIcon::Trash)) "Delete" }
                 }
-                a.button.primary href=(place.link("content").at(at)) { (icon(PageIcon::Download)) "Download" }
             }
         }
         div.with-aside {

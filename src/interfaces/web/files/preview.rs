@@ -1,7 +1,8 @@
 //! Decides how content appears in a page: as text, as a picture, in a player, or not at all.
 //!
 //! Invariant: content becomes escaped text, or the source of an `img`, `audio` or `video` element, in
-//! which a browser runs no script, even of an SVG.
+//! which a browser runs no script, even of an SVG. A PDF goes to the browser's own viewer, which never learns an address
+//! of the page.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::web::widgets::{name, visible_text};
 
 /// The most bytes of a text that a page shows.
 pub(super) const SHOWN_BYTES_MAX: usize = 256 << 10;
-/// A larger picture is not shown, because the node may have to fetch it first.
+/// A larger picture or PDF is not shown, because the node may have to fetch it first.
 pub(super) const PICTURE_BYTES_MAX: u64 = 64 << 20;
 
 /// How long a page waits for the start of a large file that is on another node.
@@ -78,6 +79,26 @@ fn player(source: &PageAddress, media_type: &str) -> Markup {
         }
         p.remark.unplayable hidden { "This browser cannot play the file. Download it instead." }
     }
+}
+
+/// Returns the place in which the script shows a PDF, if the file is one.
+///
+/// The script hands the viewer a copy of the bytes. A PDF can read its own address and send forms, and the address of
+/// the content has the session's key or the link's secret.
+pub(super) fn pdf_viewer(
+    place: &VolumePlace<'_>,
+    at: Option<&str>,
+    file: &EntryDescription,
+) -> Option<Markup> {
+    let is_pdf = file.kind == "file" && media_type_of(&place.path) == "application/pdf";
+    if !is_pdf || !(1..=PICTURE_BYTES_MAX).contains(&file.size) {
+        return None;
+    }
+    let source = place.link("content").at(at).with("tag", &file.etag);
+    let title = format!("Preview of {}", visible_text(&place.name()));
+    Some(html! {
+        p.remark data-pdf=(source) data-title=(title) { "This browser shows no PDF inside a page. Download the file instead." }
+    })
 }
 
 /// The content of one version of a file.
