@@ -2,7 +2,7 @@
 
 mod directories;
 mod exposure;
-mod machine;
+pub(crate) mod machine;
 
 use harness::TestCluster;
 

@@ -29,6 +29,7 @@ mod databases;
 mod dead_mount;
 mod demo;
 mod departed;
+mod devices;
 mod docs;
 mod events;
 mod faults;

@@ -26,7 +26,8 @@ done
 
 # shellcheck disable=SC2034 # setup.sh reads these lists.
 {
-    TEST_TOOLS=(promtool nginx sshd gitea ipfs pjdfstest fsx cargo-nextest cellfs-playwright openapi-python-client duckdb)
+    TEST_TOOLS=(promtool nginx sshd gitea ipfs pjdfstest fsx cargo-nextest cellfs-playwright openapi-python-client duckdb
+        syncthing)
     LINT_TOOLS=(cellfs-biome ruff mypy cargo-deny actionlint)
 }
 
@@ -53,6 +54,7 @@ find_tool_source() {
     case $1 in
     promtool | nginx | sshd) if has_apt; then echo "Debian's package, unpacked"; fi ;;
     gitea | ipfs | actionlint) if has micromamba; then echo conda-forge; fi ;;
+    syncthing) if has micromamba; then echo conda-forge; elif has_apt; then echo "Debian's package, unpacked"; fi ;;
     cargo-nextest | cargo-deny) if has micromamba; then echo conda-forge; else echo crates.io; fi ;;
     pjdfstest | fsx | cargo-fuzz) echo crates.io ;;
     cellfs-playwright | cellfs-biome) if has_apt || has npm; then echo npm; fi ;;
@@ -152,6 +154,13 @@ install_tool() {
         link_tool "$root/usr/sbin/nginx"
         ;;
     sshd) unpack_sshd ;;
+    syncthing)
+        # Debian 12 has only Syncthing 1.
+        if ! { has micromamba && install_from_conda syncthing syncthing=2; }; then
+            unpack_packages "$root" syncthing
+            link_tool "$root/usr/bin/syncthing"
+        fi
+        ;;
     gitea) install_from_conda gitea gitea=1.25 || echo 'conda-forge did not deliver Gitea.' ;;
     ipfs) install_from_conda ipfs kubo=0.40 || echo 'conda-forge did not deliver Kubo.' ;;
     actionlint) install_from_conda actionlint actionlint || echo 'conda-forge did not deliver actionlint.' ;;

@@ -16,21 +16,21 @@ soon() { until eval "$1"; do [ $SECONDS -lt 90 ] || return 1; sleep 0.1; done; }
 const FIRST_PROCESS: &str =
     "ip link set lo up; mount -t tmpfs none /var/lib; echo ready; cat >/dev/null; exit";
 
-pub(super) struct BareMachine {
+pub(crate) struct BareMachine {
     holder: Child,
     home: PathBuf,
 }
 
 /// The exit code of a script, and what it has printed to both outputs.
 #[derive(Debug)]
-pub(super) struct ScriptResult {
-    pub(super) code: Option<i32>,
-    pub(super) text: String,
+pub(crate) struct ScriptResult {
+    pub(crate) code: Option<i32>,
+    pub(crate) text: String,
 }
 
 impl BareMachine {
     /// Starts machines with these host names.
-    pub(super) fn start_all<const N: usize>(lab: &TestCluster, names: [&str; N]) -> [Self; N] {
+    pub(crate) fn start_all<const N: usize>(lab: &TestCluster, names: [&str; N]) -> [Self; N] {
         let mut first = None;
         names.map(|name| {
             let machine = Self::start(lab, name, first);
@@ -114,13 +114,13 @@ impl BareMachine {
         }
     }
 
-    pub(super) fn try_run(&self, script: &str) -> ScriptResult {
+    pub(crate) fn try_run(&self, script: &str) -> ScriptResult {
         self.execute(&shell_words(&format!("exec 2>&1{FUNCTIONS}{script}")), "")
     }
 
     /// Runs a script that must succeed, and returns what it has printed.
     #[track_caller]
-    pub(super) fn run(&self, script: &str) -> String {
+    pub(crate) fn run(&self, script: &str) -> String {
         let result = self.try_run(script);
         assert_eq!(result.code, Some(0), "{script}\n{}", result.text);
         result.text
@@ -128,13 +128,13 @@ impl BareMachine {
 
     /// Runs a script that must fail, and print `text`.
     #[track_caller]
-    pub(super) fn refuse(&self, script: &str, text: &str) {
+    pub(crate) fn refuse(&self, script: &str, text: &str) {
         let result = self.try_run(script);
         let is_refused = result.code != Some(0) && result.text.contains(text);
         assert!(is_refused, "{script}\n{result:?}");
     }
 
-    pub(super) fn run_on_terminal(&self, line: &str, keys: &str) -> ScriptResult {
+    pub(crate) fn run_on_terminal(&self, line: &str, keys: &str) -> ScriptResult {
         self.execute(
             &[
                 "script",
@@ -149,7 +149,7 @@ impl BareMachine {
     }
 
     /// Returns a ticket of `cellfs invite` with these arguments.
-    pub(super) fn invite(&self, arguments: &str) -> String {
+    pub(crate) fn invite(&self, arguments: &str) -> String {
         self.run(&format!("cellfs invite {arguments} 2>/dev/null"))
     }
 }

@@ -259,10 +259,9 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
         // Return two pages, which the CLI must combine.
         Ok(ConflictPage {
             volume: "cell".to_owned(),
-            set_aside: Vec::new(),
             conflicts: if what.skip < 2 { vec![one] } else { Vec::new() },
             total: 2,
-            warnings: Vec::new(),
+            ..ConflictPage::default()
         })
     });
     table.add_blocking(node, |_, what: ResolveCommand| {

@@ -18,7 +18,7 @@ const PATH_PREFIXES: &[&str] = &[
 ];
 
 /// The guide covers only everyday use. Other topics belong in the other folders.
-const GUIDE_PAGES_MAX: usize = 9;
+const GUIDE_PAGES_MAX: usize = 10;
 
 /// Returns the path and the prose of every Markdown page.
 fn pages() -> Vec<(String, String)> {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
+use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::text_file;
 use cellfs_control::client::ControlClient;
@@ -24,7 +25,7 @@ use clap::Args;
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::history::{ScratchDirGuard, print_change};
 use super::output::{
-    TextTable, format_time, print_json, print_line, print_note, sanitize, short_id,
+    TextTable, format_time, print_json, print_line, print_note, print_omitted, sanitize, short_id,
 };
 use super::volume_paths::{resolve_path, resolve_target, select_volume, to_volume_path};
 
@@ -93,15 +94,17 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
     let mut all: Vec<ConflictReport> = Vec::new();
     let mut warnings = Vec::new();
     let mut set_aside = BTreeSet::new();
-    let volume = loop {
+    let mut syncthing_copies = BTreeSet::new();
+    let (volume, syncthing_total) = loop {
         what.skip = all.len() as u64;
         let some = client.call(&what)?;
         let end = some.conflicts.is_empty();
         all.extend(some.conflicts);
         warnings.extend(some.warnings);
         set_aside.extend(some.set_aside);
+        syncthing_copies.extend(some.syncthing_copies);
         if end || all.len() as u64 >= some.total {
-            break some.volume;
+            break (some.volume, some.syncthing_total);
         }
     };
     let commands = git_commands(&mut client, &volume, &all)?;
@@ -119,6 +122,10 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
                 .map(|path| path.to_string_lossy())
                 .collect();
         }
+        if syncthing_total > 0 {
+            report["syncthing"] =
+                serde_json::json!({ "copies": syncthing_copies, "total": syncthing_total });
+        }
         return print_json(&report);
     }
 
@@ -133,9 +140,10 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
         print_note(
             "The voters of an ordered directory never accepted these changes. Copy what you need from there, then remove the directory",
         );
-        if all.is_empty() {
-            return Ok(());
-        }
+    }
+    print_syncthing_copies(&syncthing_copies, syncthing_total)?;
+    if all.is_empty() && !(set_aside.is_empty() && syncthing_copies.is_empty()) {
+        return Ok(());
     }
 
     let mut rows = Vec::new();
@@ -187,6 +195,20 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
             "To keep one version: cellfs resolve PATH --take NODE. To combine them: cellfs resolve PATH --edit. To keep both: cellfs resolve PATH --keep-both",
         );
     }
+    Ok(())
+}
+
+fn print_syncthing_copies(copies: &BTreeSet<VolumePath>, total: u64) -> CommandResult<()> {
+    if copies.is_empty() {
+        return Ok(());
+    }
+    for path in copies {
+        print_line(format!("from Syncthing: {path}"))?;
+    }
+    print_omitted(total.saturating_sub(copies.len() as u64), "more")?;
+    print_note(
+        "Syncthing has kept these versions beside files that a device changed at the same time. Take what you need from each, then remove it",
+    );
     Ok(())
 }
 

@@ -43,6 +43,7 @@ mod failed_reads;
 pub mod folders;
 mod gate;
 mod handle;
+mod hidden_markers;
 mod listing;
 mod local;
 mod lock_owners;

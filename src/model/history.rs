@@ -47,6 +47,7 @@ pub mod restore;
 pub mod snapshot;
 mod spec;
 pub mod stores;
+pub mod syncthing;
 mod timeline;
 pub mod upload_marks;
 pub mod version;
@@ -141,6 +142,7 @@ struct HistoryCaches {
             std::collections::BTreeSet<cellfs_base::id::FileId>,
         )>,
     >,
+    syncthing_names: Mutex<Option<syncthing::SyncthingNames>>,
     listings: Mutex<snapshot::ListingCache>,
     copy_names: Mutex<LruCache<snapshot::ListingCacheKey, paging::CopyNames>>,
 }
@@ -177,6 +179,7 @@ impl VolumeHistory {
                 conflicts: Mutex::default(),
                 stores: Mutex::default(),
                 upload_marks: Mutex::default(),
+                syncthing_names: Mutex::default(),
                 listings: Mutex::default(),
                 copy_names: Mutex::new(LruCache::new(n(PAGED_DIRECTORIES_MAX))),
             }),

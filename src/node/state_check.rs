@@ -16,6 +16,7 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::members::standing::NodeStanding;
 use cellfs_services::ordering::{distrust_log, replace_lost_log};
 use cellfs_services::volumes::awaited::AwaitedMarks;
+use cellfs_services::volumes::syncthing;
 use cellfs_volume::removal::repair_shallow_file;
 use cellfs_volume::state_files::expected::{self, LostFile, NodeActivity};
 use cellfs_volume::state_files::{
@@ -279,6 +280,10 @@ fn check_origin(state: &Path) -> io::Result<()> {
     let origin = StateOrigin::read(state)?;
     if origin.is_stored(state) {
         return Ok(());
+    }
+    // The note comes last, so that a start after a crash repeats this.
+    if origin.copied_ms.is_some() {
+        syncthing::stop_markers(state)?;
     }
     // On other disks, each log recognizes a copy by itself.
     if origin.copied_ms.is_some() && !origin.has_creation_times() {

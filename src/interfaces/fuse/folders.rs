@@ -18,6 +18,7 @@ use cellfs_volume::error::VolumeError;
 use super::FuseMount;
 use super::covered::describe_hidden;
 use super::dead_binds::FolderDevices;
+use super::hidden_markers;
 
 /// The mounted folders.
 #[derive(Debug)]
@@ -58,6 +59,19 @@ impl FolderTable {
         let read_only = mount.is_read_only();
         drop(mounts);
         Ok(covered.and_then(|covered| covered.report(&volume, read_only)))
+    }
+
+    /// Blocking.
+    fn describe_hidden_markers(&self) -> Vec<String> {
+        let to_parts = |mount: &FuseMount| {
+            let covered = mount.covered().filter(|_| mount.is_attached())?;
+            Some((mount.dir().to_owned(), covered, mount.volume().clone()))
+        };
+        let folders = Vec::from_iter(lock(&self.mounts).iter().filter_map(to_parts));
+        folders
+            .iter()
+            .filter_map(|(dir, covered, volume)| hidden_markers::describe(dir, covered, volume))
+            .collect()
     }
 
     /// Mounts the volume that `open` returns, and waits until the mount responds.
@@ -142,7 +156,9 @@ impl MountedFolders for FolderTable {
             let report = self.report_covered(&mount.dir).ok()??;
             describe_hidden(&mount.dir, &report)
         };
-        self.list().into_iter().filter_map(warn).collect()
+        let mut warnings = self.describe_hidden_markers();
+        warnings.extend(self.list().into_iter().filter_map(warn));
+        warnings
     }
 
     fn describe_dead_mounts(&self) -> Vec<String> {

@@ -78,6 +78,7 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
     let volumes = request.volumes()?;
     let mut cards = Vec::new();
     let mut warnings = Vec::new();
+    let mut syncthing_copies = Vec::new();
     let mut visible = 0;
     let end = skip + PAGE_CONFLICTS;
     for volume in volumes.iter().cloned() {
@@ -95,6 +96,12 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
             let page = list(&top, listed).await?;
             listed += page.conflicts.len() as u64;
             warnings.extend(page.warnings.into_iter().filter(|_| request.is_owner()));
+            for path in page.syncthing_copies {
+                let copy = top.with_path(path);
+                if skip == 0 && copy.is_visible(None).await {
+                    syncthing_copies.push(copy);
+                }
+            }
             for conflict in &page.conflicts {
                 if visible > end {
                     break;
@@ -126,7 +133,9 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
         } }
         div #conflicts.stacked data-live {
             @for warning in &warnings { p.notice.yellow { (sentence(warning)) } }
-            @if cards.is_empty() {
+            @if !syncthing_copies.is_empty() {
+                (syncthing_card(&syncthing_copies))
+            } @else if cards.is_empty() {
                 div.card { (empty_state(PageIcon::Check, if visible == 0 { "There are no conflicts." } else { "There are no further conflicts." })) }
             }
             @for card in cards { (card) }
@@ -137,6 +146,16 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
         }
     };
     Ok(PageView::new(MainTab::Conflicts, "Conflicts", body))
+}
+
+fn syncthing_card(copies: &[VolumePlace<'_>]) -> Markup {
+    html! {
+        section.card.stacked {
+            h2 { "Copies from Syncthing" }
+            p.muted { "A device has changed these files at the same time as someone else. Take what you need from each copy, then delete it." }
+            @for copy in copies { p { a href=(copy.link("files")) { (name(copy.path.as_bytes())) } } }
+        }
+    }
 }
 
 /// Renders the content of each version. Texts are compared with the first version.

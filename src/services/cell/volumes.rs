@@ -19,6 +19,7 @@ pub mod names;
 mod publish;
 pub mod reports;
 mod store_warnings;
+pub mod syncthing;
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -309,6 +309,7 @@ impl HealthService {
         warnings.extend(self.volumes.describe_awaited(v.name()));
         warnings.extend(self.volumes.store_warnings(v));
         warnings.extend(local_warnings);
+        warnings.extend(self.volumes.syncthing_warnings(v));
         warnings.extend(crate::volumes::left_behind::list_warnings(v));
         let view = v.view();
         let limits = LimitsStatus::of(v);

@@ -117,7 +117,14 @@ impl HistoryService {
             .skip(skip.saturating_sub(hits.len()))
             .take(CONFLICTS_MAX - out.len());
         out.extend(page.map(|c| with_current_names(c.clone(), &names)));
+
+        let mut syncthing_copies = history.list_syncthing_files(&now)?.conflict_copies;
+        syncthing_copies.retain(below);
+        let syncthing_total = syncthing_copies.len() as u64;
+        syncthing_copies.truncate(if skip == 0 { CONFLICTS_MAX } else { 0 });
         Ok(ConflictPage {
+            syncthing_copies,
+            syncthing_total,
             volume: v.name().to_string(),
             warnings: if skip == 0 {
                 self.volumes.conflict_warnings(&v, &out)

@@ -142,6 +142,12 @@ pub struct ConflictPage {
     /// The directories on this node with changes that the voters of an ordered directory never accepted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<PathBuf>,
+    /// The first conflict copies that Syncthing has made, on the first page.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub syncthing_copies: Vec<VolumePath>,
+    /// The number of all such copies.
+    #[serde(default)]
+    pub syncthing_total: u64,
 }
 
 /// A conflict's versions, written to files for editing.
