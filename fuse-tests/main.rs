@@ -78,6 +78,7 @@ mod second_disk;
 mod secret;
 mod sizes;
 mod slow_links;
+mod space;
 mod special;
 mod ssh;
 mod stores;

@@ -56,6 +56,7 @@ mod secret;
 mod service;
 mod share;
 mod shell_files;
+mod space;
 mod spellings;
 mod ssh;
 mod start;
@@ -146,6 +147,8 @@ enum CliCommand {
     /// Keep one version of such a file
     #[command(after_help = help::RESOLVE_EXAMPLES)]
     Resolve(conflicts::ResolveArgs),
+    /// Show what takes this node's disk space, and how to free it
+    Space(space::SpaceArgs),
     /// Machines: list, admit, forget, pause, restart, stop
     #[command(subcommand)]
     Node(nouns::NodeSubcommand),
@@ -217,6 +220,7 @@ impl CliCommand {
             Self::Restore(a) => restore::run(&a),
             Self::Conflicts(a) => conflicts::list(&a),
             Self::Resolve(a) => conflicts::resolve(&a),
+            Self::Space(a) => space::run(&a),
             Self::Node(a) => a.run(),
             Self::Volume(a) => a.run(),
             Self::Copies(a) => a.run(),

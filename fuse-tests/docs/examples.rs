@@ -331,6 +331,14 @@ fn large_file_examples_run() {
 
 #[needs::fuse]
 #[test]
+fn space_examples_run() {
+    let script = runnable_blocks(&read_page("operators/space.md")).concat();
+    let output = ExampleMachine::new("desktop").run(&script);
+    assert_contains_all(&output, &["2.9 MiB in 1 file", "2.9 MiB  scans/"]);
+}
+
+#[needs::fuse]
+#[test]
 fn local_path_examples_run() {
     assert_eq!(
         run_guide_page("guide/local-paths.md"),

@@ -114,6 +114,7 @@ const ORDERS: &[ModuleOrder] = &[
             "checkout",
             "rule_switch",
             "link_targets",
+            "space",
             "health",
             "wiring",
         ],

@@ -138,7 +138,7 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
     }
     if !set_aside.is_empty() {
         print_note(
-            "The voters of an ordered directory never accepted these changes. Copy what you need from there, then remove the directory",
+            "The voters of an ordered directory never accepted these changes. Copy what you need from there, then run: cellfs space remove DIRECTORY",
         );
     }
     print_syncthing_copies(&syncthing_copies, syncthing_total)?;

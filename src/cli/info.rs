@@ -13,6 +13,8 @@ use cellfs_services::history::commands::{ConflictsCommand, DeletedFilesCommand, 
 use cellfs_services::history::reports::{ConflictPage, LogEntry};
 use cellfs_services::levels::commands::{LocateCommand, StatPathCommand};
 use cellfs_services::levels::reports::{EarlierState, LocateReport, LocatedVersion, PathFacts};
+use cellfs_services::space::commands::DirectorySizesCommand;
+use cellfs_services::space::reports::DirectorySizes;
 use cellfs_services::tokens::links::{FindLinksCommand, PathLinks};
 use cellfs_services::volumes::commands::PathRequest;
 use clap::Args;
@@ -20,10 +22,13 @@ use serde::Serialize;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::history::name_changed_paths;
-use super::output::{TextTable, Tone, format_time, or_text, print_line, print_omitted};
+use super::output::{TextTable, Tone, format_time, or_text, print_line, print_note, print_omitted};
 use super::paths::quoted;
 use super::volume_paths::resolve_path;
 use super::{copies, large_files};
+
+/// The most subdirectories that are listed with their sizes.
+const SUBDIRECTORIES_MAX: usize = 20;
 
 #[derive(Debug, Args)]
 pub(super) struct InfoArgs {
@@ -50,6 +55,8 @@ struct PathInfo {
     locate: Option<LocateReport>,
     /// Absent without large files.
     large: Option<PlacementReport>,
+    /// Absent for a file, and for a node of an older release.
+    contents: Option<DirectorySizes>,
     /// Absent for a node of an older release.
     #[serde(flatten)]
     shared: Option<PathLinks>,
@@ -161,6 +168,17 @@ fn gather(
             .and_then(|node| node.version.clone());
         info.locate = Some(report);
     }
+    if info.facts.kind == "directory" {
+        let command = DirectorySizesCommand {
+            of: of.clone(),
+            limit: SUBDIRECTORIES_MAX,
+        };
+        // An older node does not know the command, and everything else is still worth showing.
+        let sizes = client.call(&command).inspect_err(|failure| {
+            print_note(format!("The size is unknown: {}", failure.what));
+        });
+        info.contents = sizes.ok();
+    }
     if info.facts.large_files > 0 {
         info.large = Some(client.call(&WhereCommand(of))?);
     }
@@ -244,7 +262,13 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
         let is_leader = |node: &&LocatedVersion| Some(&node.node) == report.owner.as_ref();
         Some(report.nodes.iter().find(is_leader)?.name.clone())
     });
+    let contents = info.contents.as_ref();
+    let size = contents.map(|sizes| {
+        let files = format_count(sizes.total.files, "file", "files");
+        format!("{} in {files}", format_bytes(sizes.total.bytes))
+    });
     let rows = [
+        ("Size", size),
         ("Last change", info.changed.as_ref().map(describe_change)),
         ("Version", info.version.clone()),
         ("On this node", file.map(describe_keeping)),
@@ -263,6 +287,7 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
         .collect();
     let table = TextTable::new(&rows).column("", |(label, _)| label);
     table.column("", |(_, text)| text).print_as_section()?;
+    contents.map_or(Ok(()), print_subdirectories)?;
     match (&info.locate, &info.large) {
         (Some(report), _) => TextTable::new(&report.nodes)
             .column("NODE", |row| &row.name)
@@ -274,6 +299,15 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
         }
         (None, None) => Ok(()),
     }
+}
+
+fn print_subdirectories(sizes: &DirectorySizes) -> CommandResult<()> {
+    TextTable::new(&sizes.subdirectories)
+        .column("DIRECTORY", |row| &row.name)
+        .column("SIZE", |row| format_bytes(row.contents.bytes))
+        .column("FILES", |row| row.contents.files)
+        .print_as_section()?;
+    print_omitted(sizes.more, "more")
 }
 
 fn describe_earlier_state(shown: EarlierState) -> &'static str {

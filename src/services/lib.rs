@@ -15,6 +15,7 @@ pub mod link_targets;
 pub mod mirrors;
 pub mod retention;
 pub mod rule_switch;
+pub mod space;
 #[cfg(test)]
 mod state_tests;
 #[cfg(test)]

@@ -65,6 +65,7 @@ use crate::retention::purge::erase::PurgeEraser;
 use crate::retention::purge::progress::PurgeTracker;
 use crate::retention::survey::ContentSurveyor;
 use crate::rule_switch::{RuleSwitchService, SwitchState};
+use crate::space::SpaceService;
 use crate::uploads::UploadService;
 use crate::volume_removal::VolumeRemover;
 use crate::volumes::VolumeWiring;
@@ -103,6 +104,7 @@ pub struct Services {
     /// The switch to the latest merge rules.
     pub rule_switch: Arc<RuleSwitchService>,
     link_targets: Arc<LinkTargetService>,
+    space: Arc<SpaceService>,
     /// The node's status, health and metrics.
     pub health: Arc<HealthService>,
     /// The volumes that the previous process has handed over, until they are opened.
@@ -269,6 +271,9 @@ impl Services {
             let link_targets = service!(LinkTargetService [
                 members, settings, tokens, replication, rule_switch
             ]);
+            let space = service!(SpaceService [
+                options, volumes, folders, inventory, backups
+            ] caches: Default::default());
             let health = service!(HealthService [
                 options, members, roles, volumes, events, placement, scrub, replication, mirrors,
                 clocks, availability, checkout, transfers, folders, ordering, jobs, rule_switch, uploads,
@@ -291,6 +296,7 @@ impl Services {
                 checkout,
                 rule_switch,
                 link_targets,
+                space,
                 health,
                 inherited_volumes,
                 runtime: Handle::current(),
@@ -324,6 +330,7 @@ impl Services {
         self.history.serve_commands(&mut table);
         self.adoption.serve_commands(&mut table);
         self.conversion.serve_commands(&mut table);
+        self.space.serve_commands(&mut table);
         self.health.serve_commands(&mut table);
         table
     }
@@ -368,6 +375,9 @@ impl Services {
         self.cell
             .jobs
             .spawn_for("link-targets", &self.link_targets, LinkTargetService::run);
+        self.cell
+            .jobs
+            .spawn_for("space", &self.space, SpaceService::run);
     }
 
     /// Starts the mirrors, which must not push what a missed purge removes.

@@ -7,6 +7,7 @@
 //! Invariants: only this module changes the stored tree, and only under its lock. A path built from
 //! the table therefore leads through directories alone, never through a symbolic link. An open file
 //! always has a path: after its last name is removed, the file is linked into `local/unlinked/`.
+//! The entries of a removed directory are an exception: no folder shows them, and others may delete them.
 //! Threads: any. The lock is not held for reads, writes or syncs.
 
 mod files;

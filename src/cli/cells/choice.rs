@@ -24,12 +24,13 @@ use crate::cli::volume_paths::{follow_directory_links, follow_folder_link};
 const PATH_ARGUMENTS: [&str; 4] = ["path", "below", "words", "content"];
 
 /// The commands that can give access or destroy something.
-const GRANTING_OR_DESTROYING: [&str; 21] = [
+const GRANTING_OR_DESTROYING: [&str; 22] = [
     "invite",
     "share",
     "web",
     "restore",
     "resolve",
+    "space remove",
     "node admit",
     "node forget",
     "node leave",

@@ -6,7 +6,7 @@ use cellfs_control::failure::CommandError;
 
 const PROGRAM: &str = "cellfs ";
 /// The commands that ask a node, and that messages name.
-const COMMANDS: [&str; 27] = [
+const COMMANDS: [&str; 28] = [
     "config",
     "conflicts",
     "copies",
@@ -27,6 +27,7 @@ const COMMANDS: [&str; 27] = [
     "serve",
     "service",
     "share",
+    "space",
     "ssh",
     "status",
     "sync",

@@ -109,6 +109,11 @@ impl CoveredDirectory {
         })
     }
 
+    /// Returns whether the folder hides anything.
+    pub(super) fn has_files(&self) -> bool {
+        list_names(&self.descriptor, VolumePath::ROOT).is_ok_and(|names| !names.is_empty())
+    }
+
     fn find_hidden(self: &Arc<Self>, ledger: &Path) -> HiddenFiles {
         // A program that was in the directory before the mount can still write there.
         let names = list_names(&self.descriptor, VolumePath::ROOT).unwrap_or_default();

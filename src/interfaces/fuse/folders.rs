@@ -1,6 +1,6 @@
 //! The table of the folders that a node has mounted. Threads: any that may block.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -159,6 +159,17 @@ impl MountedFolders for FolderTable {
         let mut warnings = self.describe_hidden_markers();
         warnings.extend(self.list().into_iter().filter_map(warn));
         warnings
+    }
+
+    fn list_hiding_files(&self) -> Vec<PathBuf> {
+        let mut all = Vec::new();
+        for mount in lock(&self.mounts).iter() {
+            if let Some(covered) = mount.covered().filter(|_| mount.is_attached()) {
+                all.push((mount.dir().to_owned(), covered));
+            }
+        }
+        all.retain(|(_, covered)| covered.has_files());
+        all.into_iter().map(|(dir, _)| dir).collect()
     }
 
     fn describe_dead_mounts(&self) -> Vec<String> {

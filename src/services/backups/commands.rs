@@ -99,7 +99,7 @@ impl BackupService {
         Ok(self.report())
     }
 
-    fn report(&self) -> BackupReport {
+    pub(crate) fn report(&self) -> BackupReport {
         let period = self.options.backups.map(|period| period.as_secs());
         let records = self.state.shelf.records();
         let mut backups = Vec::new();

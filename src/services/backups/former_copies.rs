@@ -5,6 +5,7 @@
 //! Invariant: only a person deletes such a copy, and no purge of its volume is done until then. Threads: any that may
 //! block, while the volumes are closed.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -66,6 +67,19 @@ pub(super) fn has_former_copy(state: &Path, id: &VolumeName) -> bool {
     places.any(|place| place.join(id.as_str()).exists())
 }
 
+/// Lists the places of each copy: its directory, and that of its large content on a second disk. If the first was
+/// removed, only the second is listed.
+pub(crate) fn list_former_copies(state: &Path) -> Vec<Vec<PathBuf>> {
+    let mut copies = BTreeMap::<_, Vec<PathBuf>>::new();
+    for parent in [state.join(DIR_NAME), state.join(LINK).join(SECOND_DISK_DIR)] {
+        for dir in list_dirs(&parent) {
+            let name = dir.file_name().unwrap_or_default().to_owned();
+            copies.entry(name).or_default().push(dir);
+        }
+    }
+    copies.into_values().collect()
+}
+
 /// Says which copies a node has set aside, and what to do with them.
 #[must_use]
 pub fn describe_former_copies(state: &Path) -> Vec<String> {
@@ -78,7 +92,7 @@ pub fn describe_former_copies(state: &Path) -> Vec<String> {
             lines.push(format!(
                 "volume {id}: this cell was brought back from a backup, so the node has set aside its earlier copy, which has \
                  a later purge or cut. To get unsent and local files out: cellfs volume export DIR --volume {id} --state {path}; \
-                 then remove that directory"
+                 then run: cellfs space remove {path}"
             ));
         }
     }
@@ -86,8 +100,9 @@ pub fn describe_former_copies(state: &Path) -> Vec<String> {
         let name = dir.file_name().unwrap_or_default();
         if !state.join(DIR_NAME).join(name).exists() {
             lines.push(format!(
-                "{} has the large files of a copy that was set aside and removed; remove that directory too",
-                dir.display()
+                "{} has the large files of a copy that was set aside and removed; to delete them: cellfs space remove {}",
+                dir.display(),
+                quote_for_shell(&dir)
             ));
         }
     }

@@ -141,6 +141,11 @@ pub trait MountedFolders: Send + Sync {
         Vec::new()
     }
 
+    /// Lists the folders that hide files, without looking at those files. Blocking.
+    fn list_hiding_files(&self) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
     /// Returns a warning for each mount that an earlier run has left dead. Blocking.
     fn describe_dead_mounts(&self) -> Vec<String> {
         Vec::new()

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::id::NodeId;
 use cellfs_base::kernel::FuseFeatures;
+use cellfs_base::path::quote_for_shell;
 use cellfs_base::readable::format_count;
 use cellfs_network::peers;
 use cellfs_network::peers::{MemberState, PeerPath, PeerRefusal};
@@ -85,9 +86,10 @@ fn describe_unsearched_dirs(volume: &Volume) -> Vec<String> {
     let describe = |dir: &PathBuf| {
         format!(
             "volume {}: purged content may be among the files that were set aside in {}; take what you need, \
-             then remove that directory",
+             then run: cellfs space remove {}",
             volume.name(),
-            dir.display()
+            dir.display(),
+            quote_for_shell(dir)
         )
     };
     dirs.iter().map(describe).collect()
@@ -383,9 +385,10 @@ impl HealthService {
             };
             Some(format!(
                 "volume {}: {n} {what} in no commit: copy the files you need from {}, then \
-                 remove that directory",
+                 run: cellfs space remove {}",
                 v.name(),
-                dir.display()
+                dir.display(),
+                quote_for_shell(&dir)
             ))
         });
         let refusal = self.volumes.reserve.refuses_writes().then(|| {

@@ -19,6 +19,7 @@ fn compact_repository(
     pruned_from: Option<RepoSize>,
     expiry: ExpiryReport,
 ) -> CommandResult<VolumeGcReport> {
+    v.empty_blob_cache()?;
     let size = gc::size(v.repo().path()).map_err(CommandError::failed)?;
     let missing_bytes = size.bytes.saturating_sub(measure_usable(v.repo().path()));
     let (done, missing_bytes) = match v.gc() {
@@ -55,7 +56,7 @@ fn compact_repository(
 }
 
 impl RetentionService {
-    /// Deletes expired content, cuts the history, and compacts the repository of each volume.
+    /// Deletes expired content, cuts the history, empties the cache of blobs, and compacts the repository of each volume.
     pub(crate) async fn collect_garbage(self: &Arc<Self>) -> CommandResult<Vec<VolumeGcReport>> {
         let mut out = Vec::new();
         for v in self.volumes.all() {

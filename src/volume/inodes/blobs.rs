@@ -278,6 +278,19 @@ impl Volume {
         Ok(())
     }
 
+    /// Deletes all cache files. The next read of a blob writes its file again.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn empty_blob_cache(&self) -> VolumeResult<()> {
+        let mut all = self.lock_cache_files();
+        while let Some((id, _)) = all.pop_lru() {
+            // Current readers keep a valid descriptor.
+            if_present(fs::remove_file(self.blobs.dir.join(id.to_string())))?;
+        }
+        Ok(())
+    }
+
     /// Lists the blobs that have a cache file.
     pub(crate) fn list_cache_files(&self) -> Vec<Oid> {
         self.lock_cache_files().iter().map(|(id, _)| *id).collect()

@@ -125,6 +125,15 @@ impl LocalTree {
         }
     }
 
+    /// Forgets the removed directories whose last local entries a person has given up.
+    pub fn forget_empty_directories(&self) {
+        // An entry is added under this lock, after its directory was made.
+        let _table = lock(&self.table);
+        for id in self.parents() {
+            self.remove_if_empty(LocalParent::Replicated(id));
+        }
+    }
+
     /// Creates an entry, and counts a kernel reference. See [`Self::lookup`] for `number`.
     ///
     /// # Errors

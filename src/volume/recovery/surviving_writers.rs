@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use cellfs_base::durable;
 use cellfs_base::id::FileId;
-use cellfs_base::path::VolumePath;
+use cellfs_base::path::{VolumePath, quote_for_shell};
 
 use super::recover::{PreviousRunState, uncommitted_files};
 use crate::history::paths::path_in_state;
@@ -114,9 +114,10 @@ pub fn describe_files_aside(volume: &Volume) -> Vec<String> {
         let path = VolumePath::new(&path).ok()?;
         Some(format!(
             "volume {}: a program kept {path} open while the node was stopped, so the folder may lack its latest writes. \
-             To get them back, end the program, copy {} over {path}, and remove that copy",
+             To get them back, end the program, copy {} over {path}, and run: cellfs space remove {}",
             volume.name(),
-            copy.display()
+            copy.display(),
+            quote_for_shell(&copy)
         ))
     };
     let entries = fs::read_dir(aside_dir(&volume.overlay_dir()))

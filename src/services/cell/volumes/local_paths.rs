@@ -3,7 +3,7 @@
 //! All functions block.
 
 use cellfs_base::name::EntryName;
-use cellfs_base::path::VolumePath;
+use cellfs_base::path::{VolumePath, quote_for_shell};
 use cellfs_control::failure::CommandResult;
 use cellfs_model::history::HistoryResult;
 use cellfs_model::history::snapshot::{SnapshotDirId, VolumeSnapshot};
@@ -120,8 +120,9 @@ pub fn summarize(volume: &Volume) -> (u64, Vec<String>) {
     let orphans = orphans.iter().map(|LocalEntry { stored_at, .. }| {
         format!(
             "volume {name}: the directory of a local entry was removed; copy what you need \
-             from {}, then remove it",
-            stored_at.display()
+             from {}, then run: cellfs space remove {}",
+            stored_at.display(),
+            quote_for_shell(stored_at)
         )
     });
     let warnings = hiding.take(WARNINGS_MAX).chain(orphans.take(WARNINGS_MAX));

@@ -174,9 +174,10 @@ None => format!("--volume {name} {}", dir.for_shell()),
                  has changed it. To see the changes, close it in all programs and open it again"
             )
         });
-        let count = set_aside::list(volume.dir()).len();
-        let aside = (count > 0).then(|| {
-            format!("volume {name}: unaccepted changes of an ordered directory were set aside; see: cellfs conflicts")
+        let changes = set_aside::list(volume.dir());
+        let aside = changes.first().and_then(|first| first.parent()).map(|dir| {
+            let dir = cellfs_base::path::quote_for_shell(dir);
+            format!("volume {name}: unaccepted changes of an ordered directory were set aside; see: cellfs conflicts. Copy what you need, then run: cellfs space remove {dir}")
         });
         contested
             .chain(behind)
