@@ -56,6 +56,14 @@ fn pictures_archives_and_links_work_in_a_browser() {
     run_script(&lab, &[&laptop, &desktop], "files.test.js");
 }
 
+#[needs::fuse]
+#[needs::programs("chromium", "node", "cellfs-playwright")]
+#[test]
+fn disk_space_shows_in_a_browser() {
+    let lab = TestCluster::new();
+    run_script(&lab, &[&lab.first("laptop")], "space.test.js");
+}
+
 fn run_script(lab: &TestCluster, nodes: &[&RunningNode], name: &str) {
     let describe = |node: &&RunningNode| {
         let paths = serde_json::json!({ "state": node.state(), "dir": node.dir() });

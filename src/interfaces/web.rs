@@ -24,6 +24,7 @@ mod request;
 mod routes;
 mod sessions;
 mod sign_in;
+mod space;
 mod text_diff;
 mod widgets;
 

@@ -57,7 +57,10 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let rows = match &wanted {
         Some(wanted) => search::find_entries(place, at, wanted, depth, after).await?,
         None => match place.read(at, sorted_part(after)).await? {
-            PathContents::Directory(page) => FolderRows::of_listing(page, order),
+            PathContents::Directory(mut page) => {
+                entries::add_directory_sizes(place, at, &mut page.entries).await;
+                FolderRows::of_listing(page, order)
+            }
             PathContents::File {
                 description,
                 content,

@@ -55,7 +55,9 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
         section #folders.card data-live {
             header {
                 h2 { "Folders" }
-                @if request.is_owner() { (super::cell::phone::button()) }
+                @if request.is_owner() {
+                    div.actions { a.button.small href="space" { "Disk space" } (super::cell::phone::button()) }
+                }
             }
             (folders)
             @if request.is_owner() && has_named_cells {

@@ -16,7 +16,7 @@ use super::files::{
 use super::history::{change, deleted, restore};
 use super::layout::{self, ActionOutcome, PageView};
 use super::request::{FORM_BYTES_MAX, PageRequest, read_form};
-use super::{conflicts, files, history, overview, sign_in};
+use super::{conflicts, files, history, overview, sign_in, space};
 use crate::http::{self, HttpPeer, ResponseBody};
 
 /// Answers a request of a session.
@@ -149,6 +149,7 @@ async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
         _ => require_owner(request)?,
     }
     match page {
+        "space" => space::show(request).await,
         "cell" => machines::show(request).await,
         "admit" => machines::ask_admit(request).await,
         "share" => share::ask(&request.place()?).await,

@@ -1,7 +1,12 @@
 //! Renders the entries of a directory, as a table or as a grid of pictures.
 
+use std::collections::HashMap;
+use std::time::Duration;
+
+use cellfs_base::access::AccessRights;
 use cellfs_base::listing::PageEntry;
 use cellfs_base::readable::format_bytes;
+use cellfs_services::space::commands::DirectorySizesCommand;
 use cellfs_services::tokens::links::PathLinks;
 use maud::{Markup, html};
 
@@ -18,6 +23,38 @@ const COLUMNS: [(SortColumn, &str, &str); 3] = [
     (SortColumn::Size, "Size", "size"),
     (SortColumn::Modified, "Modified", "when"),
 ];
+
+/// The first count of a large volume goes on without the page. Later counts cost only what has changed.
+const COUNT_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Gives the directories of a listing their sizes, if the session may see all that they hold. A read token does not see
+/// ignored files, and a guest is told no more than the files say.
+pub(super) async fn add_directory_sizes(
+    folder: &VolumePlace<'_>,
+    at: Option<&str>,
+    entries: &mut [PageEntry],
+) {
+    let request = folder.request;
+    let is_writer = request.grant.rights >= AccessRights::Write && !request.is_guest();
+    let sees_all = request.is_owner() || is_writer;
+    let is_directory = |entry: &PageEntry| entry.description.kind == "directory";
+    if !sees_all || at.is_some() || !entries.iter().any(is_directory) {
+        return;
+    }
+
+    let count = request.run(DirectorySizesCommand {
+        of: folder.to_command(),
+        limit: usize::MAX,
+    });
+    let Ok(Ok(sizes)) = tokio::time::timeout(COUNT_PATIENCE, count).await else {
+        return;
+    };
+    let rows = sizes.subdirectories.into_iter();
+    let by_name: HashMap<_, _> = rows.map(|row| (row.name, row.contents.bytes)).collect();
+    for entry in entries.iter_mut().filter(|entry| is_directory(entry)) {
+        entry.description.size = by_name.get(&entry.name).copied().unwrap_or(0);
+    }
+}
 
 pub(super) fn has_mostly_pictures(entries: &[PageEntry]) -> bool {
     let pictures = entries.iter().filter(|entry| is_picture(entry)).count();
@@ -116,7 +153,7 @@ pub(super) fn table(
                             @if kind == "directory" { span.unseen { " (folder)" } }
                             (mark_if_shared(shared, &place))
                         } }
-                        td.size { @if kind != "directory" { (format_bytes(entry.description.size)) } }
+                        td.size { @if kind != "directory" || entry.description.size > 0 { (format_bytes(entry.description.size)) } }
                         td.when { @if entry.description.modified > 0 { (time(entry.description.modified)) } }
                         td.tools {
                             @if kind == "file" { (tool(place.link("content").at(at), "Download", PageIcon::Download)) }
