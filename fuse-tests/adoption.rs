@@ -1,5 +1,8 @@
 //! Mounting on a directory that has files, and the warnings about what a mount hides or leaves dead.
 
+mod moving;
+mod outdated;
+
 use std::fs;
 use std::io::{BufRead, BufReader, read_to_string};
 use std::os::unix::fs::chown;
@@ -155,6 +158,13 @@ fn a_joining_node_waits_for_the_cells_files_and_the_newer_file_keeps_the_name() 
     assert_eq!(
         sh(b.dir(), "cat older.conflict-* newer.conflict-*"),
         "b\na\n"
+    );
+
+    let newer = b.at("newer").display().to_string();
+    let log = b.cli(&["log", &newer]);
+    assert!(
+        log.contains("created") && !log.contains("cellfs-adopting"),
+        "{log}"
     );
 
     a.cli(&["resolve", "older", "--volume", "cell", "--take", "node:n2"]);
@@ -411,22 +421,24 @@ fn a_missing_directory_is_created_and_its_disk_is_free_after_a_plain_umount() {
 
 #[needs::fuse]
 #[test]
-fn a_new_node_asks_before_it_hides_files() {
+fn a_new_node_asks_before_it_hides_files_and_before_it_moves_them() {
     let lab = TestCluster::new();
-    for (answer, is_adopted) in [("y", true), ("n", false)] {
+    for answer in ["yy", "yn", "n"] {
         let dir = lab.mount_point(&format!("folder-{answer}"));
         let state = lab.path(&format!("state-{answer}"));
         fs::write(dir.join("mine"), "mine").unwrap();
         let line = format!(
-            "echo {answer} | script -qec '{} mount {} --state {} --listen 127.0.0.1:0' /dev/null",
+            "echo {answer} | fold -w 1 | script -qec '{} mount {} --state {} --listen 127.0.0.1:0' /dev/null",
             harness::program().display(),
             dir.display(),
             state.display()
         );
         let screen = sh(&lab.path(""), &line);
         lab.adopt(&state);
-        assert_eq!(screen.matches("[y/N]").count(), 1, "{screen}");
+        assert_eq!(screen.matches("[y/N]").count(), answer.len(), "{screen}");
         assert!(screen.find("[y/N]") < screen.find("Mounted"), "{screen}");
-        assert_eq!(dir.join("mine").exists(), is_adopted, "{screen}");
+        assert_eq!(dir.join("mine").exists(), answer != "n", "{screen}");
+        let moved = dir.with_extension("originals").join("mine");
+        assert_eq!(moved.exists(), answer == "yy", "{screen}");
     }
 }

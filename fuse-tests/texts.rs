@@ -130,7 +130,7 @@ fn the_session_runs_every_command() {
 fn the_help_page_fits_a_screen() {
     let page = run(Command::new(program()).env_clear().arg("--help"));
     assert!(
-        page.lines().count() <= 36 && page.lines().all(|line| line.len() <= 80),
+        page.lines().count() <= 38 && page.lines().all(|line| line.len() <= 80),
         "{page}"
     );
     assert_snapshot("help.txt", &format!("{}\n", page.trim_end()));

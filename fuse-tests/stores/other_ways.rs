@@ -153,10 +153,8 @@ fn an_adoption_completes_a_store_but_does_not_mix_two_states() {
     let a = setup.start();
     create(&a.at("rival"), "folder");
     LEVELDB.put(&a.at("rival"), "more");
-    sh(
-        a.dir(),
-        &format!("cp -a {} .; rm half/db/*.log", lab.path("half").display()),
-    );
+    // The folder never has the log, because an adoption would not bring a deleted one back.
+    sh(&lab.path(""), "rm half/db/*.log; cp -a half a.mnt");
 
     let output = crate::adoption::try_adopt(&a);
     let messages = String::from_utf8_lossy(&output.stderr);

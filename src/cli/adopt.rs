@@ -1,21 +1,26 @@
 //! `mount` on a directory with files: warns of the hidden files, offers to take them in, and does so.
 //!
 //! `plan` finds the originals that no earlier adoption has taken, `merge` decides about each, and `copy` writes it.
-//! `docs/dev/adoption.md` has the rules.
+//! `moving` then puts the originals beside the folder. `docs/dev/adoption.md` has the rules.
 
 mod copy;
+mod deferral;
 mod failure;
 mod merge;
 pub(super) mod mixing;
+mod moving;
 mod plan;
 mod progress;
+mod relocation;
 mod repository;
+mod skipped;
 
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::known_folders::KnownFolders;
@@ -25,14 +30,19 @@ use cellfs_base::sync::lock;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::{StartupEvent, StartupListener};
-use cellfs_services::adoption::commands::{CatchUpCommand, CoveredCommand, CoveredReport};
+use cellfs_services::adoption::commands::{
+    CatchUpCommand, CoveredCommand, CoveredReport, OriginalsPlace, OutdatedCommand,
+    OutdatedOriginal, SupplyCommand, SupplyProgress,
+};
 use cellfs_services::adoption::ledger::AdoptionLedger;
 use cellfs_services::adoption::originals::{HiddenFiles, OriginalStat, open_subdirectory};
 use rustix::fs::{CWD, Mode, OFlags};
 
+use self::deferral::SharedDeferral;
 use self::merge::{AdoptionRun, AdoptionTally};
 use self::mixing::VolumeClash;
 use self::plan::AdoptionPlan;
+use self::progress::{AdoptionProgress, AdoptionProgressDisplay};
 use super::cells::{LocalCell, folders};
 use super::mount_point;
 use super::output::{can_ask, confirm, print_note};
@@ -43,7 +53,7 @@ use super::start::RespawnFn;
 const NAMED_MAX: usize = 20;
 
 const QUESTION: &str =
-    "Copy them into the folder, for every machine of the cell? The originals stay.";
+    "Copy them into the folder, for every machine of the cell? The originals are kept.";
 
 /// What the user wants for the files that a folder hides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +71,27 @@ pub(super) struct AdoptionTerms {
     pub(super) wish: AdoptionWish,
     /// The volume, if the user has named one. The files may then be mixed with those of another folder.
     pub(super) volume: Option<VolumeName>,
+    /// Whether the originals are to go to a directory beside the folder.
+    pub(super) moves_originals: bool,
+    deferral: SharedDeferral,
+}
+
+impl AdoptionTerms {
+    pub(super) fn new(wish: AdoptionWish, moves_originals: bool) -> Self {
+        Self {
+            wish,
+            volume: None,
+            moves_originals,
+            deferral: SharedDeferral::default(),
+        }
+    }
+
+    /// Keeps the node from downloading what the originals may have, if they are to be adopted.
+    pub(super) fn defer_downloads(&self, state: &Path) {
+        if self.wish == AdoptionWish::Adopt {
+            self.deferral.begin(state);
+        }
+    }
 }
 
 /// Returns the flag with which a command in a message finds the node, after a space.
@@ -87,6 +118,8 @@ pub(super) struct AdoptingFolder {
     state: PathBuf,
     wish: AdoptionWish,
     named_volume: Option<VolumeName>,
+    moves_originals: bool,
+    deferral: SharedDeferral,
     /// Whether this process has seen files in the directory before the mount.
     had_files: bool,
 }
@@ -105,6 +138,8 @@ impl AdoptingFolder {
             state: state.to_owned(),
             wish: terms.wish,
             named_volume: terms.volume.clone(),
+            moves_originals: terms.moves_originals,
+            deferral: terms.deferral.clone(),
             had_files: false,
         }
     }
@@ -120,17 +155,21 @@ impl AdoptingFolder {
             quoted(&self.dir)
         ));
         self.wish = if confirm(QUESTION) {
+            self.deferral.begin(&self.state);
             AdoptionWish::Adopt
         } else {
             AdoptionWish::Declined
         };
     }
 
-    /// Adopts the hidden files or warns of them, once a node in another process serves the folder.
+    /// Adopts the hidden files, moves them or warns of them, once a node in another process serves the folder.
     pub(super) fn after_mount(&self) -> CommandResult<()> {
         let covered = self.ask_covered();
         if self.wish == AdoptionWish::Adopt {
             return self.adopt(covered?);
+        }
+        if self.moves_originals {
+            return self.move_originals(covered?.as_ref());
         }
         match covered {
             Ok(Some(report)) => match report.hidden {
@@ -154,14 +193,20 @@ impl AdoptingFolder {
         respawn: RespawnFn<'_>,
     ) -> CommandResult<AdoptingListener<L>> {
         let mut child = None;
-        if self.wish == AdoptionWish::Adopt || self.had_files && self.offer() {
+        let adopts = self.wish == AdoptionWish::Adopt
+            || self.had_files && !self.moves_originals && self.offer();
+        if adopts {
+            self.deferral.begin(&self.state);
+        }
+        if adopts || self.moves_originals {
             let mut words = vec![
                 "mount".into(),
                 self.dir.into(),
-                "--adopt".into(),
                 "--state".into(),
                 self.state.into(),
             ];
+            words.extend(adopts.then(|| "--adopt".into()));
+            words.extend(self.moves_originals.then(|| "--move-originals".into()));
             words.extend(
                 self.named_volume
                     .map(|volume| format!("--volume={volume}").into()),
@@ -171,7 +216,11 @@ impl AdoptingFolder {
             child = Some(command);
         }
         let child = Mutex::new(child);
-        Ok(AdoptingListener { inner, child })
+        Ok(AdoptingListener {
+            inner,
+            child,
+            deferral: self.deferral,
+        })
     }
 
     fn ask_covered(&self) -> CommandResult<Option<CoveredReport>> {
@@ -186,8 +235,13 @@ impl AdoptingFolder {
             .as_ref()
             .map(|volume| format!(" --volume {volume}"));
         let node = name_node(&self.state);
+        let moves = if self.moves_originals {
+            " --move-originals"
+        } else {
+            ""
+        };
         format!(
-            "cellfs mount {dir} --adopt{}{node}",
+            "cellfs mount {dir} --adopt{moves}{}{node}",
             volume.unwrap_or_default()
         )
     }
@@ -238,12 +292,24 @@ impl AdoptingFolder {
         }
     }
 
-    fn explain_originals(&self) {
-        print_note(format!(
-            "The originals are still hidden below the folder. To reach or remove them, uncover them with `{}`, and \
-             mount again afterwards.",
+    fn out_of_reach_error(&self, command: &str) -> CommandError {
+        let what = format!(
+            "the node cannot look below the folder {}",
+            quoted(&self.dir)
+        );
+        CommandError::failed(what).hint(format!(
+            "unless it lies inside another folder, run: {} && {command}",
             self.umount_command()
-        ));
+        ))
+    }
+
+    fn open_folder(&self, report: &CoveredReport) -> CommandResult<OwnedFd> {
+        let folder = open_subdirectory(CWD, self.dir.as_os_str().as_encoded_bytes())?;
+        if OriginalStat::read(&folder, b"")?.identity() == report.identity {
+            let dir = quoted(&self.dir);
+            return Err(CommandError::failed(format!("{dir} is no longer mounted")));
+        }
+        Ok(folder)
     }
 
     /// Opens the covered directory through the node's descriptor, the only way there.
@@ -280,18 +346,51 @@ impl AdoptingFolder {
         Ok(())
     }
 
+    /// Lets the node take the content that it lacks from the originals, and then download the rest.
+    fn supply_content(&self, originals: OriginalsPlace) -> CommandResult<()> {
+        let done = Arc::<AdoptionProgress>::default();
+        let mut display = None;
+        let show = |progress: Option<&SupplyProgress>| {
+            let Some(progress) = progress else { return };
+            done.files.store(progress.files, Ordering::Relaxed);
+            done.bytes.store(progress.bytes, Ordering::Relaxed);
+            display.get_or_insert_with(|| {
+                AdoptionProgressDisplay::start(
+                    "reading large files",
+                    done.clone(),
+                    progress.files_total,
+                    progress.bytes_total,
+                )
+            });
+        };
+        let mut client = ControlClient::connect(&self.state)?;
+        let bytes = client.call_with_progress(&SupplyCommand { originals }, show)?;
+        drop(display);
+        self.deferral.end();
+        if bytes > 0 {
+            print_note(format!(
+                "The originals have supplied {}, which need no download.",
+                format_bytes(bytes)
+            ));
+        }
+        Ok(())
+    }
+
+    fn ask_outdated(&self, originals: OriginalsPlace) -> CommandResult<Vec<OutdatedOriginal>> {
+        let mut json = Vec::new();
+        ControlClient::connect(&self.state)?.download(&OutdatedCommand { originals }, &mut json)?;
+        serde_json::from_slice(&json).map_err(|error| {
+            CommandError::failed(format!("cannot read the node's answer: {error}"))
+        })
+    }
+
     fn adopt(&self, report: Option<CoveredReport>) -> CommandResult<()> {
         let dir = quoted(&self.dir);
-        let Some(report) = report else {
-            let what = format!("the node cannot look below the folder {dir}");
-            let hint = format!(
-                "unless it lies inside another folder, run: {} && {}",
-                self.umount_command(),
-                self.adopt_command()
-            );
-            return Err(CommandError::failed(what).hint(hint));
-        };
+        let report = report.ok_or_else(|| self.out_of_reach_error(&self.adopt_command()))?;
         if report.hidden == HiddenFiles::Nothing {
+            if self.moves_originals {
+                return self.move_originals(Some(&report));
+            }
             print_note(format!("The folder {dir} hides no files."));
             return Ok(());
         }
@@ -309,32 +408,58 @@ impl AdoptingFolder {
         cellfs_base::descriptors::raise_limit();
         let covered = self.open_covered(&report)?;
         let mut ledger = AdoptionLedger::open(&report.ledger)?;
+        self.deferral.begin(&self.state);
         self.catch_up()?;
-        let folder = open_subdirectory(CWD, self.dir.as_os_str().as_encoded_bytes())?;
-        if OriginalStat::read(&folder, b"")?.identity() == report.identity {
-            return Err(CommandError::failed(format!("{dir} is no longer mounted")));
-        }
-        let plan = AdoptionPlan::make(&covered, &folder, &mut ledger)?;
+        let originals = OriginalsPlace {
+            folder: self.dir.clone(),
+            pid: report.pid,
+            descriptor: report.descriptor,
+        };
+        self.supply_content(originals.clone())?;
+        let outdated = match report.hidden {
+            HiddenFiles::Adopted => Vec::new(),
+            _ => self.ask_outdated(originals)?,
+        };
+
+        let folder = self.open_folder(&report)?;
+        let mut plan = AdoptionPlan::make(&covered, &folder, &mut ledger, outdated)?;
         let repeat = format!("to go on where it stopped: {}", self.adopt_command());
         plan.check_room(&folder, &report.ledger)
             .map_err(|failure| {
                 failure.hint(format!("make room, then run: {}", self.adopt_command()))
             })?;
+        // The ledger is about to count these as done, so a later run would not name them.
+        let skipped = std::mem::take(&mut plan.skipped);
+        let lines = skipped.list_lines();
+        if !lines.is_empty() {
+            print_note(
+                "Skipping these originals, because the cell had them and has changed since:",
+            );
+        }
+        for line in lines {
+            print_note(format!("- {line}"));
+        }
         if plan.files > 0 {
             let files = format_count(plan.files, "file", "files");
             print_note(format!("Adopting {files}, {}.", format_bytes(plan.bytes)));
         }
 
         let run = AdoptionRun::new(self, &report, ledger, folder)?;
-        let tally = run.execute(covered, plan).map_err(|failure| {
+        let mut tally = run.execute(covered, plan).map_err(|failure| {
             let remedy = failure.hint.map(|hint| hint + "; ").unwrap_or_default();
             CommandError::failed(format!("the adoption has stopped: {}", failure.what))
                 .hint(format!("{remedy}the originals are untouched; {repeat}"))
         })?;
-        self.report(&tally)
+        tally.equal += skipped.count_equal();
+        self.report(&tally, skipped.count_outdated())?;
+        if self.moves_originals {
+            self.move_originals(Some(&report))
+        } else {
+            self.offer_move(&report)
+        }
     }
 
-    fn report(&self, tally: &AdoptionTally) -> CommandResult<()> {
+    fn report(&self, tally: &AdoptionTally, outdated: u64) -> CommandResult<()> {
         let mut parts = vec![format!(
             "Adopted {}",
             format_count(tally.copied, "file", "files")
@@ -343,6 +468,7 @@ impl AdoptingFolder {
             (tally.equal, "in the folder already"),
             (tally.in_git, "kept by git"),
             (tally.earlier, "adopted earlier"),
+            (outdated, "skipped as outdated"),
         ] {
             parts.extend((count > 0).then(|| format!("{count} {what}")));
         }
@@ -363,16 +489,15 @@ impl AdoptingFolder {
         );
         print_list("These are not in the folder:", &tally.left_out);
         if tally.left_out.is_empty() {
-            self.explain_originals();
             return Ok(());
         }
 
         let entries = format_count(tally.left_out.len() as u64, "entry", "entries");
         Err(
             CommandError::failed(format!("{entries} could not be adopted")).hint(format!(
-                "keep the originals, which `{}` uncovers; to try again: {}",
-                self.umount_command(),
-                self.adopt_command()
+                "keep the originals, which are still below the folder; to try again: {}; to move them out as they are: {}",
+                self.adopt_command(),
+                self.move_command()
             )),
         )
     }
@@ -394,6 +519,8 @@ fn print_list(heading: &str, lines: &[String]) {
 pub(super) struct AdoptingListener<L> {
     inner: L,
     child: Mutex<Option<Command>>,
+    /// Lasts from before the node's start until the child has ended.
+    deferral: SharedDeferral,
 }
 
 impl<L: StartupListener> StartupListener for AdoptingListener<L> {
@@ -402,11 +529,13 @@ impl<L: StartupListener> StartupListener for AdoptingListener<L> {
         if matches!(event, StartupEvent::Ready(_))
             && let Some(mut child) = lock(&self.child).take()
         {
+            let deferral = self.deferral.clone();
             std::thread::spawn(move || {
                 // The child reports its own failures.
                 if let Err(error) = child.status() {
                     print_note(format!("Error: cannot start the adoption: {error}"));
                 }
+                deferral.end();
             });
         }
     }

@@ -11,6 +11,7 @@ use cellfs_base::mount_options::MountOptions;
 use cellfs_base::mount_table::FS_TYPE;
 use cellfs_base::{dead_mount, mount_table};
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::adoption::originals::UNMOUNTED_NOTE;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
 
@@ -56,10 +57,10 @@ pub(super) fn check_state_stays_visible(dir: &Path, state: &Path) -> CommandResu
     .hint("mount on another directory, or give a path outside the folder: --state DIR"))
 }
 
-/// Returns whether `dir` has entries that a mount would hide. A dead mount has none.
+/// Returns whether `dir` has entries that a mount would hide, other than its note. A dead mount has none.
 pub(super) fn has_files(dir: &Path) -> bool {
     let mut entries = dir.read_dir().into_iter().flatten().map_while(Result::ok);
-    entries.any(|entry| entry.file_name() != "lost+found")
+    entries.any(|entry| entry.file_name() != "lost+found" && entry.file_name() != UNMOUNTED_NOTE)
 }
 
 /// Creates a missing mount point, and returns its canonical path.

@@ -99,6 +99,9 @@ pub(super) struct MountArgs {
     /// Copy the files that DIR has into the folder; also works while DIR is mounted
     #[arg(long)]
     adopt: bool,
+    /// Move the files that the folder hides to DIR.originals, and leave a note in their place; also works while DIR is mounted
+    #[arg(long)]
+    move_originals: bool,
     #[command(flatten)]
     node: NodeArgs,
     /// Mount options: ro, noexec, nosymfollow, noatime, nodiratime, sync, dirsync, allow_other, level=N|quorum|all
@@ -115,24 +118,27 @@ pub(super) fn mount(args: MountArgs, process: ProcessContext<'_>) -> CommandResu
         CommandCaller::Remount => AdoptionWish::Declined,
         CommandCaller::User | CommandCaller::MountHelper => AdoptionWish::Offer,
     };
-    plan_and_start(args.node, Some(dir), &args.options, wish, process).map_err(redact)
+    let adoption = AdoptionTerms::new(wish, args.move_originals);
+    plan_and_start(args.node, Some(dir), &args.options, adoption, process).map_err(redact)
 }
 
 pub(super) fn serve(args: NodeArgs, process: ProcessContext<'_>) -> CommandResult<()> {
-    plan_and_start(args, None, &[], AdoptionWish::Offer, process).map_err(redact)
+    let moves_originals = false;
+    let adoption = AdoptionTerms::new(AdoptionWish::Offer, moves_originals);
+    plan_and_start(args, None, &[], adoption, process).map_err(redact)
 }
 
 fn plan_and_start(
     mut args: NodeArgs,
     dir: Option<PathBuf>,
     mount: &[String],
-    wish: AdoptionWish,
+    adoption: AdoptionTerms,
     process: ProcessContext<'_>,
 ) -> CommandResult<()> {
     let mut plan = StartPlan {
         flags: Vec::new(),
         may_change_cell: args.detached && std::env::var_os(MAY_CHANGE_CELL).is_some(),
-        adoption: AdoptionTerms { wish, volume: None },
+        adoption,
         asks_for_volume: false,
     };
     // These processes repeat a command line that has the results of a plan already.
@@ -207,6 +213,9 @@ fn start(
     {
         refuse_ignored(&mut client, &given)?;
     }
+    if adds_to_running && options.state.is_dir() {
+        plan.adoption.defer_downloads(&options.state);
+    }
     if adds_to_running && use_running_node(args, &options, names_volume, &plan.adoption)? {
         return Ok(());
     }
@@ -218,6 +227,9 @@ fn start(
         }
         let dir = mount_point::prepare(dir)?;
         mount_point::check_state_stays_visible(&dir, &options.state)?;
+        if !args.detached {
+            plan.adoption.defer_downloads(&options.state);
+        }
         folder = Some(AdoptingFolder::before_mount(
             &dir,
             &options.state,
@@ -320,7 +332,7 @@ fn wait_for_socket_of_killed_node(state: &Path) {
     }
 }
 
-/// Applies `--join` and `--adopt` to a running node. Returns true if nothing is left to start or to mount.
+/// Applies `--join`, `--adopt` and `--move-originals` to a running node. Returns true if nothing is left to start or to mount.
 fn use_running_node(
     args: &NodeArgs,
     options: &NodeOptions,
@@ -334,7 +346,7 @@ fn use_running_node(
         // With `join` only in the configuration file, mounting twice is still an error.
         has_joined = has_moved || reconnect_running_node(options)? && !args.joining.join.is_empty();
     }
-    if !has_joined && adoption.wish != AdoptionWish::Adopt {
+    if !has_joined && adoption.wish != AdoptionWish::Adopt && !adoption.moves_originals {
         return Ok(false);
     }
     let Some(dir) = &options.dir else {

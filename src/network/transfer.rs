@@ -99,6 +99,11 @@ pub trait TransferStorage: Send + Sync + 'static {
 
     /// Returns whether the disk may take so many more bytes, and counts them if so. Blocking.
     fn claim_room(&self, purpose: RoomUse, bytes: u64) -> bool;
+
+    /// Returns whether queued downloads are to wait, because their content may turn up on this machine.
+    fn defers_downloads(&self) -> bool {
+        false
+    }
 }
 
 /// The content did not arrive in time, or no peer has the content.

@@ -1,17 +1,21 @@
 //! Adoption: taking the files that a folder hides into that folder.
 //!
 //! The command `mount` copies the files through the folder, because a node that waits for its own mount cannot be
-//! killed. The node does what no file system call can: it catches up with the cell, compares content without fetching
-//! it, puts a second version at a name, and adds refs to a repository. `originals` and `ledger` serve both processes.
+//! killed. The node does what no file system call can: it catches up with the cell, takes missing content from the
+//! originals, compares them with the files and their history, puts a second version at a name, and adds refs to a
+//! repository. `originals` and `ledger` serve both processes.
 //!
-//! Invariant: adoption only reads the originals, and removes no version from the volume.
+//! Invariant: the node only reads the originals, and removes no version from the volume.
 
 mod catch_up;
 pub mod commands;
+mod former;
 pub mod ledger;
 pub mod originals;
+mod outdated;
 mod repositories;
 mod stores;
+mod supply;
 mod versions;
 
 use std::path::Path;
@@ -22,9 +26,12 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_volume::Volume;
 use cellfs_volume::fs::own_trash::to_stored_path;
 
+use crate::copies::keep::KeepService;
+use crate::copies::promises::PromiseService;
 use crate::levels::LevelService;
 use crate::members::MemberService;
 use crate::replication::ReplicationService;
+use crate::retention::survey::ContentSurveyor;
 use crate::roles::RoleService;
 use crate::volumes::{MountedFolders, VolumeService};
 
@@ -36,6 +43,9 @@ pub(crate) struct AdoptionService {
     pub(crate) folders: Arc<dyn MountedFolders>,
     pub(crate) replication: Arc<ReplicationService>,
     pub(crate) levels: Arc<LevelService>,
+    pub(crate) keep: Arc<KeepService>,
+    pub(crate) promises: Arc<PromiseService>,
+    pub(crate) surveyor: Arc<ContentSurveyor>,
 }
 
 impl AdoptionService {

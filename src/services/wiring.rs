@@ -259,7 +259,7 @@ impl Services {
                 options, members, volumes, objects, surveyor, holdings
             ]);
             let adoption = service!(AdoptionService [
-                members, roles, volumes, folders, replication, levels
+                members, roles, volumes, folders, replication, levels, keep, promises, surveyor
             ]);
             let conversion = service!(ConversionService [members, volumes, mirrors, levels]);
             let checkout = service!(CheckoutService [

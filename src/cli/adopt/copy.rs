@@ -5,14 +5,12 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::FileExt;
-use std::sync::atomic::Ordering;
 
 use cellfs_base::name::EntryName;
-use cellfs_services::adoption::originals::{OriginalStat, open_file};
+use cellfs_services::adoption::originals::{OriginalStat, copy_ranges, open_file};
 use rustix::fs::{
-    self, AtFlags, FileType, Gid, Mode, OFlags, SeekFrom, StatxTimestamp, Timespec, Timestamps,
-    Uid, XattrFlags,
+    self, AtFlags, FileType, Gid, Mode, OFlags, StatxTimestamp, Timespec, Timestamps, Uid,
+    XattrFlags,
 };
 use rustix::io::Errno;
 
@@ -20,7 +18,6 @@ use super::progress::AdoptionProgress;
 
 /// The mode of a file until its copy is complete.
 pub(super) const UNFINISHED_MODE: u32 = 0o200;
-const BUFFER_BYTES: u64 = 1 << 20;
 /// The kernel's limit for the value of an attribute, and for the list of names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
@@ -37,11 +34,6 @@ impl EntryAt<'_> {
         let dir = format!("/proc/self/fd/{}/", self.dir.as_raw_fd());
         [dir.as_bytes(), self.name].concat()
     }
-}
-
-/// Returns about the size of a file without its holes.
-pub(super) fn stored_bytes(stat: &OriginalStat) -> u64 {
-    stat.0.stx_size.min(stat.0.stx_blocks.saturating_mul(512))
 }
 
 /// Tells a SQLite database from a text whose neighbour has the name of a journal. Even an encrypted one has zeros.
@@ -69,7 +61,7 @@ pub(super) fn copy_content(
             let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
             let mode = Mode::from_raw_mode(UNFINISHED_MODE);
             let copy = File::from(fs::openat(to.dir, to.name, flags, mode)?);
-            copy_ranges(&original, &copy, stat.0.stx_size, progress)?;
+            copy_ranges(&original, &copy, stat.0.stx_size, &progress.bytes)?;
             return Ok(Some(copy));
         }
         FileType::Symlink => {
@@ -82,34 +74,6 @@ pub(super) fn copy_content(
         }
     }
     Ok(None)
-}
-
-/// Copies the first `len` bytes, and leaves the holes out.
-fn copy_ranges(from: &File, to: &File, len: u64, progress: &AdoptionProgress) -> io::Result<()> {
-    let clamp = |bytes: u64| usize::try_from(bytes.min(BUFFER_BYTES)).unwrap_or_default();
-    let mut buffer = vec![0; clamp(len)];
-    let mut at = 0;
-    while at < len {
-        let data = match fs::seek(from, SeekFrom::Data(at)) {
-            Ok(start) => start..fs::seek(from, SeekFrom::Hole(start))?.min(len),
-            Err(Errno::NXIO) => len..len,
-            Err(_) => at..len,
-        };
-        if data.is_empty() {
-            return to.set_len(len);
-        }
-        at = data.start;
-        while at < data.end {
-            let piece = &mut buffer[..clamp(data.end - at)];
-            from.read_exact_at(piece, at)?;
-            to.write_all_at(piece, at)?;
-            at += piece.len() as u64;
-            progress
-                .bytes
-                .fetch_add(piece.len() as u64, Ordering::Relaxed);
-        }
-    }
-    Ok(())
 }
 
 /// Gives `to` the attributes of the original `from`. `opened` is `to`, if that is a file or a directory.

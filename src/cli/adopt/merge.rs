@@ -22,21 +22,18 @@ use cellfs_services::adoption::commands::{
 };
 use cellfs_services::adoption::ledger::{AdoptionFact, AdoptionLedger};
 use cellfs_services::adoption::originals::{
-    ADOPTION_PREFIX, EntryDigest, OriginalStat, SHARED_MEMORY, database_name, is_operation_entry,
-    is_state_entry, list_names, open_subdirectory, sidecar_names,
+    ADOPTION_PREFIX, EntryDigest, GIT_DIRECTORY, OriginalStat, SHARED_MEMORY, database_name,
+    is_git_directory, is_operation_entry, is_state_entry, list_names, open_subdirectory,
+    sidecar_names,
 };
 use rustix::fs::{self, AtFlags, FileType, Mode, RenameFlags};
 use rustix::io::Errno;
 
-use super::copy::{
-    EntryAt, UNFINISHED_MODE, copy_attributes, copy_content, is_database, stored_bytes,
-};
+use super::copy::{EntryAt, UNFINISHED_MODE, copy_attributes, copy_content, is_database};
 use super::failure::{EntryFailure, EntryResult};
 use super::plan::{AdoptionPlan, PendingDirectory};
 use super::progress::{AdoptionProgress, AdoptionProgressDisplay};
-use super::repository::{
-    AdoptedWorkingTree, GIT_DIRECTORY, describe_missing_objects, is_git_directory,
-};
+use super::repository::{AdoptedWorkingTree, describe_missing_objects};
 use super::{AdoptingFolder, name_entry};
 
 /// These decide how their neighbours are stored, so they come first.
@@ -167,8 +164,12 @@ impl<'a> AdoptionRun<'a> {
         covered: OwnedFd,
         plan: AdoptionPlan,
     ) -> CommandResult<AdoptionTally> {
-        let _display =
-            AdoptionProgressDisplay::start(self.progress.clone(), plan.files, plan.bytes);
+        let _display = AdoptionProgressDisplay::start(
+            "adopting",
+            self.progress.clone(),
+            plan.files,
+            plan.bytes,
+        );
         self.links = plan.links;
         self.tally.earlier = plan.earlier;
         self.tally.left_out = plan.left_out;
@@ -444,7 +445,7 @@ impl<'a> AdoptionRun<'a> {
         let stat = OriginalStat::read(source, name.as_bytes())?;
         let digest = EntryDigest::read(source, name, &stat)?;
         self.ledger.note_file(path, &stat, digest);
-        let bytes = stored_bytes(&stat);
+        let bytes = stat.stored_bytes();
         self.progress.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.tally.in_git += 1;
         Ok(())
@@ -555,7 +556,7 @@ impl<'a> AdoptionRun<'a> {
         } else {
             self.tally.equal += 1;
         }
-        let bytes = bytes_before + stored_bytes(&file.stat);
+        let bytes = bytes_before + file.stat.stored_bytes();
         self.progress.bytes.store(bytes, Ordering::Relaxed);
         self.ledger.note_file(&path, &file.stat, digest);
         Ok(())

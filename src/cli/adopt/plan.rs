@@ -10,6 +10,7 @@ use cellfs_base::name::{EntryName, SNAPSHOT_DIR_NAME};
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::adoption::commands::{OriginalFate, OutdatedOriginal};
 use cellfs_services::adoption::ledger::{AdoptionFact, AdoptionLedger};
 use cellfs_services::adoption::originals::{
     DEPTH_MAX, EntryDigest, OriginalStat, database_name, list_names, open_subdirectory,
@@ -17,10 +18,13 @@ use cellfs_services::adoption::originals::{
 };
 use rustix::fs::{FileType, StatVfs, fstatvfs, statvfs};
 
-use super::copy::{is_database, stored_bytes};
+use super::copy::is_database;
+use super::skipped::SkippedOriginals;
 
 /// Small files are in the journal and in a pack at once, up to about this size.
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
+/// These keep their neighbours from other machines, or from git.
+const IGNORE_FILES: [&[u8]; 2] = [b".cellfsignore", b".gitignore"];
 
 /// The entries of a directory that are to be adopted, sorted by name.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +36,15 @@ pub(super) struct PendingDirectory {
 impl PendingDirectory {
     pub(super) fn is_empty(&self) -> bool {
         self.files.is_empty() && self.directories.is_empty()
+    }
+
+    fn list_paths(&self, dir: &VolumePath, paths: &mut Vec<String>) {
+        paths.extend(self.files.iter().map(|name| dir.join(name).to_string()));
+        for (name, below) in &self.directories {
+            let path = dir.join(name);
+            paths.extend(below.is_empty().then(|| format!("{path}/")));
+            below.list_paths(&path, paths);
+        }
     }
 
     /// Returns the entries with the selected names, and the others.
@@ -58,10 +71,25 @@ pub(super) struct AdoptionPlan {
     pub(super) links: HashMap<(u64, u64), VolumePath>,
     /// The entries that cannot be adopted, each with the reason.
     pub(super) left_out: Vec<String>,
+    /// The entries that the cell has outlived.
+    pub(super) skipped: SkippedOriginals,
+    /// The files that this or an earlier adoption has skipped, and whose content the cell may not have.
+    pub(super) last_copies: Vec<String>,
+    /// The entries that may be skipped.
+    outdated: HashMap<VolumePath, OutdatedOriginal>,
     /// The bytes that the folder probably lacks, and those of them that are in small files.
     new_bytes: u64,
     new_small_bytes: u64,
     counted_links: HashSet<(u64, u64)>,
+}
+
+/// The entries of one directory, by what is to become of them.
+#[derive(Default)]
+struct SortedEntries {
+    pending: PendingDirectory,
+    /// The files that an earlier adoption has taken in.
+    known: BTreeSet<EntryName>,
+    outdated: Vec<(EntryName, OriginalStat, OutdatedOriginal)>,
 }
 
 /// A directory of originals, and the directory at the same path in the folder.
@@ -78,8 +106,13 @@ impl AdoptionPlan {
         covered: &OwnedFd,
         folder: &OwnedFd,
         ledger: &mut AdoptionLedger,
+        outdated: Vec<OutdatedOriginal>,
     ) -> io::Result<Self> {
-        let mut plan = Self::default();
+        let by_path = |original: OutdatedOriginal| (original.path.clone(), original);
+        let mut plan = Self {
+            outdated: outdated.into_iter().map(by_path).collect(),
+            ..Self::default()
+        };
         let top = SurveyedDirectory {
             source: covered,
             target: Some(folder),
@@ -90,17 +123,42 @@ impl AdoptionPlan {
         Ok(plan)
     }
 
+    /// Names the entries that the folder has not taken in as they are now.
+    pub(super) fn list_unadopted(&self) -> Vec<String> {
+        let mut paths = self.left_out.clone();
+        self.top.list_paths(VolumePath::ROOT, &mut paths);
+        paths
+    }
+
     fn survey(
         &mut self,
         dir: SurveyedDirectory<'_>,
         ledger: &mut AdoptionLedger,
     ) -> io::Result<PendingDirectory> {
-        let mut pending = PendingDirectory::default();
-        let mut known = BTreeSet::new();
+        let mut entries = SortedEntries::default();
         for name in list_names(dir.source, dir.path)? {
-            if let Err(error) = self.survey_entry(dir, &name, ledger, &mut pending, &mut known) {
+            if let Err(error) = self.survey_entry(dir, &name, ledger, &mut entries) {
                 let path = dir.path.join(&name);
                 self.left_out.push(format!("{path}: {error}"));
+            }
+        }
+
+        let SortedEntries {
+            mut pending,
+            mut known,
+            outdated,
+        } = entries;
+        let has_others = !pending.is_empty();
+        for (name, stat, original) in outdated {
+            // Without its ignore file, a directory would publish the files that have always stayed on this machine.
+            let is_needed = has_others
+                && IGNORE_FILES.contains(&name.as_bytes())
+                && original.fate != OriginalFate::Replaced;
+            if is_needed {
+                self.count_file(dir, &name, &stat);
+                pending.files.push(name);
+            } else {
+                self.skip_file(original, &stat, ledger);
             }
         }
 
@@ -126,13 +184,27 @@ impl AdoptionPlan {
         Ok(pending)
     }
 
+    /// The ledger does not learn the content, so an original that is touched later is adopted.
+    fn skip_file(
+        &mut self,
+        original: OutdatedOriginal,
+        stat: &OriginalStat,
+        ledger: &mut AdoptionLedger,
+    ) {
+        if original.other_copy.is_missing() {
+            ledger.note(&original.path, AdoptionFact::LastCopy(stat));
+            self.last_copies.push(original.path.to_string());
+        }
+        ledger.note(&original.path, AdoptionFact::Unchanged(stat));
+        self.skipped.files.push(original);
+    }
+
     fn survey_entry(
         &mut self,
         dir: SurveyedDirectory<'_>,
         name: &EntryName,
         ledger: &mut AdoptionLedger,
-        pending: &mut PendingDirectory,
-        known: &mut BTreeSet<EntryName>,
+        entries: &mut SortedEntries,
     ) -> io::Result<()> {
         if dir.path.is_root() && name.as_bytes() == SNAPSHOT_DIR_NAME {
             return Err(io::Error::other(
@@ -141,15 +213,23 @@ impl AdoptionPlan {
         }
         let path = dir.path.join(name);
         let stat = OriginalStat::read(dir.source, name.as_bytes())?;
+        // A program may have changed the original since the node compared it.
+        let outdated = self.outdated.remove(&path);
+        let outdated = outdated.filter(|original| original.marker == stat.change_marker());
         if stat.kind() != FileType::Directory {
             if is_adopted(dir.source, name, &path, &stat, ledger)? {
-                known.insert(name.clone());
+                entries.known.insert(name.clone());
+                if ledger.earlier.has(&path, AdoptionFact::LastCopy(&stat)) {
+                    self.last_copies.push(path.to_string());
+                }
                 if stat.0.stx_nlink > 1 {
                     self.links.insert(stat.identity(), path);
                 }
+            } else if let Some(original) = outdated {
+                entries.outdated.push((name.clone(), stat, original));
             } else {
                 self.count_file(dir, name, &stat);
-                pending.files.push(name.clone());
+                entries.pending.files.push(name.clone());
             }
             return Ok(());
         }
@@ -170,15 +250,22 @@ impl AdoptionPlan {
             path: &path,
             depth: dir.depth + 1,
         };
+        let skipped_before = self.skipped.files.len();
         let below = self.survey(below, ledger)?;
-        if !below.is_empty() || !ledger.earlier.has(&path, AdoptionFact::Directory) {
-            pending.directories.push((name.clone(), below));
+        if below.is_empty() && ledger.earlier.has(&path, AdoptionFact::Directory) {
+            return Ok(());
+        }
+        if below.is_empty() && (outdated.is_some() || self.skipped.files.len() > skipped_before) {
+            ledger.note(&path, AdoptionFact::Directory);
+            self.skipped.directories.extend(outdated);
+        } else {
+            entries.pending.directories.push((name.clone(), below));
         }
         Ok(())
     }
 
     fn count_file(&mut self, dir: SurveyedDirectory<'_>, name: &EntryName, stat: &OriginalStat) {
-        let bytes = stored_bytes(stat);
+        let bytes = stat.stored_bytes();
         self.files += 1;
         self.bytes += bytes;
 

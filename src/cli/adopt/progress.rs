@@ -25,7 +25,12 @@ pub(super) struct AdoptionProgress {
 pub(super) struct AdoptionProgressDisplay(Option<(SyncSender<()>, JoinHandle<()>)>);
 
 impl AdoptionProgressDisplay {
-    pub(super) fn start(progress: Arc<AdoptionProgress>, files: u64, bytes: u64) -> Self {
+    pub(super) fn start(
+        activity: &'static str,
+        progress: Arc<AdoptionProgress>,
+        files: u64,
+        bytes: u64,
+    ) -> Self {
         let (running, ended) = sync_channel(0);
         let is_terminal = io::stderr().is_terminal();
         let interval = if is_terminal {
@@ -36,7 +41,7 @@ impl AdoptionProgressDisplay {
         let thread = std::thread::spawn(move || {
             while ended.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
                 let line = format!(
-                    "adopting: {} of {files} files, {} of {}",
+                    "{activity}: {} of {files} files, {} of {}",
                     progress.files.load(Ordering::Relaxed),
                     format_bytes(progress.bytes.load(Ordering::Relaxed).min(bytes)),
                     format_bytes(bytes)

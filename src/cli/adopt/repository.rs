@@ -6,19 +6,12 @@ use std::os::fd::OwnedFd;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_services::adoption::originals::{
-    IndexedFiles, OriginalStat, open_file, open_subdirectory,
+    GIT_DIRECTORY, IndexedFiles, OriginalStat, open_file, open_subdirectory,
 };
 use rustix::fs::FileType;
 
-/// The name of the git directory in a working tree.
-pub(super) const GIT_DIRECTORY: &[u8] = b".git";
 /// A longer file is not read into memory, and is adopted like an untracked one.
 const TRACKED_BYTES_MAX: u64 = 256 << 20;
-
-pub(super) fn is_git_directory(dir: &OwnedFd) -> bool {
-    let has = |name: &&[u8]| OriginalStat::read(dir, name).is_ok();
-    [&b"HEAD"[..], b"objects", b"refs"].iter().all(has)
-}
 
 fn read_file(dir: &OwnedFd, name: &EntryName) -> io::Result<Vec<u8>> {
     let stat = OriginalStat::read(dir, name.as_bytes())?;

@@ -95,6 +95,8 @@ fn child_args(args: &[OsString]) -> Vec<OsString> {
             // The value is the next word.
             None if SECRET.contains(&&*text) => _ = words.next(),
             Some((flag, _)) if SECRET.contains(&flag) => {}
+            // The flag is the command's own, and would keep the node from restarting as an earlier release.
+            None if text == "--move-originals" => {}
             _ => copy.push(word.clone()),
         }
     }
@@ -159,6 +161,7 @@ mod tests {
             "mount --detached /mnt --name n"
         );
         assert_eq!(copy("mount -- --join"), "mount --detached -- --join");
+        assert_eq!(copy("mount d --move-originals"), "mount --detached d");
         assert_eq!(copy("serve"), "serve --detached");
     }
 }

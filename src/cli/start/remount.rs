@@ -21,8 +21,9 @@ use crate::cli::output::{print_line, print_note};
 use crate::cli::paths::quoted;
 
 /// The arguments that concern one directory, by their ids.
-const FOLDER_ARGUMENTS: [&str; 9] = [
+const FOLDER_ARGUMENTS: [&str; 10] = [
     "adopt",
+    "move_originals",
     "volume",
     "options",
     "read_only",

@@ -108,7 +108,7 @@ fn offer_volume(clash: &VolumeClash<'_>, state: &Path) -> bool {
         )
     });
     confirm(&format!(
-        "Copy the files into a volume of their own, {}? The originals stay.",
+        "Copy the files into a volume of their own, {}? The originals are kept.",
         clash.free_volume
     ))
 }

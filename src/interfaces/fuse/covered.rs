@@ -106,6 +106,7 @@ impl CoveredDirectory {
             ledger,
             node: volume.node().short(),
             read_only,
+            knows_note: true,
         })
     }
 
@@ -169,9 +170,8 @@ pub(super) fn describe_hidden(dir: &Path, report: &CoveredReport) -> Option<Stri
     match &report.hidden {
         HiddenFiles::Nothing => None,
         HiddenFiles::Adopted => Some(format!(
-            "the originals of the adopted files are still hidden below the folder {dir}; they only take space. \
-             `cellfs umount {dir} && mv -T {dir} {dir}.originals` moves them out, so that you can remove them. \
-             Then mount the folder as before"
+            "the originals of the adopted files are still hidden below the folder {dir}, and show in its place \
+             while it is not mounted; to move them out: cellfs mount {dir} --move-originals"
         )),
         HiddenFiles::New(example) => Some(format!(
             "files that are not replicated, such as {}, are hidden below the folder {dir}; {advice}",

@@ -4,11 +4,15 @@ use std::os::fd::RawFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_control::byte_stream::ByteStream;
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
-use cellfs_control::{Command, WithProgress, command};
+use cellfs_control::{Command, WithDownload, WithProgress, command};
 use cellfs_model::merge::stores::note::StoreIdentity;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::AdoptionService;
@@ -39,6 +43,20 @@ pub struct CoveredReport {
     pub node: String,
     /// Whether the folder refuses writes.
     pub read_only: bool,
+    /// False for a node of an earlier release, which would warn of the note in an unmounted directory.
+    #[serde(default)]
+    pub knows_note: bool,
+}
+
+/// A folder, and a descriptor of the directory that it covers.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OriginalsPlace {
+    /// The mounted folder.
+    pub folder: PathBuf,
+    /// The process that has the descriptor.
+    pub pid: u32,
+    /// The descriptor.
+    pub descriptor: RawFd,
 }
 
 /// Waits until the folder shows what the reachable members have. Answers false if none could be asked.
@@ -52,6 +70,106 @@ impl Command for CatchUpCommand {
     const NAME: &'static str = "adopt catch-up";
     type Answer = bool;
     type Stream = WithProgress<()>;
+}
+
+/// Stores the large content that the node lacks and the originals have. Answers with the number of bytes.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SupplyCommand {
+    /// The originals.
+    pub originals: OriginalsPlace,
+}
+
+impl Command for SupplyCommand {
+    const NAME: &'static str = "adopt supply";
+    type Answer = u64;
+    type Stream = WithProgress<SupplyProgress>;
+}
+
+/// How many of the originals that may have missing content were read.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct SupplyProgress {
+    /// The files that were read.
+    pub files: u64,
+    /// Their bytes.
+    pub bytes: u64,
+    /// The files to read in all.
+    pub files_total: u64,
+    /// Their bytes.
+    pub bytes_total: u64,
+}
+
+/// Lists the originals that the cell has outlived. The content is a JSON array of [`OutdatedOriginal`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OutdatedCommand {
+    /// The originals.
+    pub originals: OriginalsPlace,
+}
+
+impl Command for OutdatedCommand {
+    const NAME: &'static str = "adopt outdated";
+    const NO_TIMEOUT: bool = true;
+    type Answer = u64;
+    type Stream = WithDownload;
+}
+
+/// An original that an adoption skips.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OutdatedOriginal {
+    /// The file or directory.
+    pub path: VolumePath,
+    /// Its [change marker](super::originals::OriginalStat::change_marker) before the comparison.
+    pub marker: Vec<u8>,
+    /// What has become of it in the cell.
+    pub fate: OriginalFate,
+    /// Whether the cell still has the content.
+    pub other_copy: OtherCopy,
+}
+
+/// What has become of the version that an original has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OriginalFate {
+    /// The path has something else now.
+    Replaced,
+    /// The file has another path now.
+    Moved,
+    /// The file has no path any more.
+    Deleted,
+    /// The version is current, but belongs to a store or a database that is outdated.
+    Equal,
+}
+
+/// The cell's copy of the content of an outdated original.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OtherCopy {
+    /// A file or the history has the content.
+    Kept,
+    /// The history has the content until it expires.
+    Expiring,
+    /// No connected node has the content.
+    Unreachable,
+    /// The content has expired.
+    Expired,
+    /// The content was purged.
+    Purged,
+}
+
+impl OtherCopy {
+    /// Returns whether the original may be the last copy.
+    #[must_use]
+    pub fn is_missing(self) -> bool {
+        matches!(self, Self::Unreachable | Self::Expired | Self::Purged)
+    }
+}
+
+/// An answer that may be too long for a line.
+struct LongAnswer(Option<Bytes>);
+
+impl ByteStream for LongAnswer {
+    fn next(&mut self) -> BoxFuture<'_, CommandResult<Option<Bytes>>> {
+        Box::pin(async move { Ok(self.0.take()) })
+    }
 }
 
 /// Asks about names for files in one directory of a folder.
@@ -128,6 +246,16 @@ impl AdoptionService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_with_progress(self, |this, command: CatchUpCommand, _| async move {
             this.catch_up(&command.folder).await
+        });
+        table.add_with_progress(self, |this, command: SupplyCommand, progress| {
+            this.supply(command.originals, progress)
+        });
+        table.add_download(self, |this, command: OutdatedCommand| async move {
+            let outdated = this.list_outdated(command.originals).await?;
+            let json = serde_json::to_vec(&outdated).map_err(CommandError::bug)?;
+            let len = json.len() as u64;
+            let content: Box<dyn ByteStream> = Box::new(LongAnswer(Some(json.into())));
+            Ok((len, content))
         });
         table.add_blocking(self, |this, mut command: InspectNamesCommand| {
             this.use_stored_path(&command.folder, &mut command.dir)?;

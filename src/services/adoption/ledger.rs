@@ -28,8 +28,10 @@ pub enum AdoptionFact<'a> {
     File,
     /// A file with this content was taken in.
     Content(EntryDigest),
-    /// The original with this status was taken in, so its content need not be read.
+    /// The original with this status was taken in or skipped, so its content need not be read.
     Unchanged(&'a OriginalStat),
+    /// The original with this status was skipped, although the cell may not have its content any more.
+    LastCopy(&'a OriginalStat),
 }
 
 impl AdoptionFact<'_> {
@@ -42,6 +44,7 @@ impl AdoptionFact<'_> {
             Self::File => hasher.update(b"f"),
             Self::Content(digest) => hasher.update(b"c").update(&digest.0),
             Self::Unchanged(stat) => hasher.update(b"u").update(&stat.change_marker()),
+            Self::LastCopy(stat) => hasher.update(b"l").update(&stat.change_marker()),
         };
         let mut fingerprint = [0; FINGERPRINT_BYTES];
         hasher.finalize_xof().fill(&mut fingerprint);

@@ -6,14 +6,17 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd, RawFd};
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_storage::chunk::cut;
 use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, Statx, StatxAttributes, StatxFlags, makedev, openat,
-    readlinkat, statx,
+    AtFlags, Dir, FileType, Mode, OFlags, SeekFrom, Statx, StatxAttributes, StatxFlags, makedev,
+    openat, readlinkat, seek, statx,
 };
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::ledger::{AdoptedFacts, AdoptionFact};
@@ -26,6 +29,11 @@ pub use cellfs_volume::inodes::save_names::ADOPTION_PREFIX;
 
 /// Deeper directories are not entered, because each level takes descriptors and stack.
 pub const DEPTH_MAX: usize = 512;
+/// The note that a directory shows in place of its originals while no folder is mounted. It is no original.
+pub const UNMOUNTED_NOTE: &str = "CELLFS-IS-NOT-MOUNTED.txt";
+/// The name of the git directory in a working tree.
+pub const GIT_DIRECTORY: &[u8] = b".git";
+const BUFFER_BYTES: u64 = 1 << 20;
 
 /// A hash of the type and the content of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +99,19 @@ impl OriginalStat {
         u32::from(self.0.stx_mode) & 0o7777
     }
 
+    /// Returns about the size of a file without its holes.
+    #[must_use]
+    pub fn stored_bytes(&self) -> u64 {
+        self.0.stx_size.min(self.0.stx_blocks.saturating_mul(512))
+    }
+
+    /// Returns the modification time in milliseconds since 1970.
+    pub(super) fn modified_ms(&self) -> i64 {
+        let time = self.0.stx_mtime;
+        let ms = time.tv_sec.saturating_mul(1000);
+        ms.saturating_add((time.tv_nsec / 1_000_000).into())
+    }
+
     /// Returns the number of the device that a special file stands for.
     #[must_use]
     pub fn device_number(&self) -> u64 {
@@ -133,6 +154,29 @@ pub fn open_subdirectory(dir: impl AsFd, name: &[u8]) -> io::Result<OwnedFd> {
     Ok(openat(dir, name, flags, Mode::empty())?)
 }
 
+/// Opens the directory at `path` below `top`.
+pub(super) fn open_below(top: &OwnedFd, path: &VolumePath) -> io::Result<OwnedFd> {
+    let mut dir = top.try_clone()?;
+    for name in path.names() {
+        dir = open_subdirectory(&dir, name.as_bytes())?;
+    }
+    Ok(dir)
+}
+
+/// Opens the directory that holds `path` below `top`, and returns it with the last name of the path.
+pub(super) fn open_parent(top: &OwnedFd, path: &VolumePath) -> io::Result<(OwnedFd, EntryName)> {
+    let mut names = path.names();
+    let name = names.pop().ok_or(io::ErrorKind::NotFound)?;
+    Ok((open_below(top, &VolumePath::from_names(&names))?, name))
+}
+
+/// Returns whether a directory has the entries that every git directory has.
+#[must_use]
+pub fn is_git_directory(dir: &OwnedFd) -> bool {
+    let has = |name: &&[u8]| OriginalStat::read(dir, name).is_ok();
+    [&b"HEAD"[..], b"objects", b"refs"].iter().all(has)
+}
+
 /// Opens the file `name` of `dir` for reading. A pipe that has replaced the file does not block.
 ///
 /// # Errors
@@ -142,7 +186,36 @@ pub fn open_file(dir: impl AsFd, name: &EntryName) -> io::Result<File> {
     Ok(openat(dir, name.as_bytes(), flags, Mode::empty())?.into())
 }
 
-/// Returns the sorted names of the directory at `path`, without the `lost+found` of a disk.
+/// Copies the first `len` bytes, and leaves the holes out. Adds the bytes to `copied`.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn copy_ranges(from: &File, to: &File, len: u64, copied: &AtomicU64) -> io::Result<()> {
+    let clamp = |bytes: u64| usize::try_from(bytes.min(BUFFER_BYTES)).unwrap_or_default();
+    let mut buffer = vec![0; clamp(len)];
+    let mut at = 0;
+    while at < len {
+        let data = match seek(from, SeekFrom::Data(at)) {
+            Ok(start) => start..seek(from, SeekFrom::Hole(start))?.min(len),
+            Err(Errno::NXIO) => len..len,
+            Err(_) => at..len,
+        };
+        if data.is_empty() {
+            return to.set_len(len);
+        }
+        at = data.start;
+        while at < data.end {
+            let piece = &mut buffer[..clamp(data.end - at)];
+            from.read_exact_at(piece, at)?;
+            to.write_all_at(piece, at)?;
+            at += piece.len() as u64;
+            copied.fetch_add(piece.len() as u64, Ordering::Relaxed);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the sorted names of the directory at `path`, without the `lost+found` of a disk and the [`UNMOUNTED_NOTE`].
 ///
 /// # Errors
 /// Fails on an I/O error.
@@ -152,11 +225,35 @@ pub fn list_names(dir: impl AsFd, path: &VolumePath) -> io::Result<Vec<EntryName
         match entry?.file_name().to_bytes() {
             b"." | b".." => {}
             b"lost+found" if path.is_root() => {}
+            name if name == UNMOUNTED_NOTE.as_bytes() => {}
             name => names.push(EntryName::new(name).map_err(io::Error::other)?),
         }
     }
     names.sort_unstable();
     Ok(names)
+}
+
+/// Visits all entries but the directories below `dir`, which is at `path`. An entry that cannot be read has no status.
+pub(super) fn visit_files(
+    dir: &OwnedFd,
+    path: &VolumePath,
+    visit: &mut dyn FnMut(VolumePath, Option<&OriginalStat>),
+) {
+    let names = list_names(dir, path).ok();
+    let Some(names) = names.filter(|_| path.names().len() <= DEPTH_MAX) else {
+        return visit(path.clone(), None);
+    };
+    for name in names {
+        let path = path.join(&name);
+        match OriginalStat::read(dir, name.as_bytes()) {
+            Ok(stat) if stat.kind() != FileType::Directory => visit(path, Some(&stat)),
+            Ok(stat) if !stat.is_mount_point() => match open_subdirectory(dir, name.as_bytes()) {
+                Ok(below) => visit_files(&below, &path, visit),
+                Err(_) => visit(path, None),
+            },
+            _ => visit(path, None),
+        }
+    }
 }
 
 /// What a folder hides.
@@ -205,7 +302,7 @@ fn find_below(
     })
 }
 
-/// Opens the directory of originals that the command `pid` has open as `descriptor`.
+/// Opens the directory of originals that the process `pid` has open as `descriptor`.
 pub(super) fn open_callers_directory(pid: u32, descriptor: RawFd) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     Ok(rustix::fs::open(

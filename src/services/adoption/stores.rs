@@ -21,18 +21,14 @@ use cellfs_volume::fs::history_tip;
 use super::AdoptionService;
 use super::commands::RivalStoresCommand;
 use super::originals::{
-    EntryDigest, OriginalStat, list_names, open_callers_directory, open_subdirectory,
+    EntryDigest, OriginalStat, list_names, open_callers_directory, open_parent,
 };
 use super::versions::{context_of, digest_of};
 
 /// Describes the original at `path`, which lies below the directory `dir` at `top`.
 fn read_original(dir: &OwnedFd, top: &VolumePath, path: &VolumePath) -> io::Result<EntryDigest> {
-    let mut names = path.names().split_off(top.names().len());
-    let name = names.pop().ok_or(io::ErrorKind::NotFound)?;
-    let mut parent = dir.try_clone()?;
-    for step in names {
-        parent = open_subdirectory(&parent, step.as_bytes())?;
-    }
+    let below = VolumePath::from_names(&path.names()[top.names().len()..]);
+    let (parent, name) = open_parent(dir, &below)?;
     EntryDigest::read(
         &parent,
         &name,
@@ -55,7 +51,7 @@ fn has_other_data(
         let path = store.path_of(&member.key).unwrap_or_default();
         let original = read_original(dir, &store.directory(), &path).ok();
         if member.entry.role != EntryRole::Main
-            || original != Some(digest_of(snapshot, &member.entry)?)
+            || original != Some(digest_of(snapshot, member.entry.content())?)
         {
             return Ok(true);
         }

@@ -8,7 +8,7 @@ use cellfs_model::history::snapshot::VolumeSnapshot;
 use cellfs_model::merge::intent::{self, EntryTarget, IntentContext};
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
-use cellfs_model::record::model::FileKind;
+use cellfs_model::record::model::{FileKind, TypedBlob};
 use cellfs_model::record::{RecordResult, RecordStore};
 use cellfs_storage::chunk::manifest;
 use cellfs_volume::error::VolumeError;
@@ -32,35 +32,44 @@ pub(super) fn context_of<'a>(volume: &'a Volume, view: &'a View) -> IntentContex
     }
 }
 
-/// Returns the entry at `name` in `dir`, and the conflict copies of that name.
+/// Returns the entry at `path`, and the conflict copies of that name.
+pub(super) fn entries_at(
+    context: IntentContext<'_>,
+    path: &VolumePath,
+) -> RecordResult<Vec<VisibleEntry>> {
+    let mut names = path.names();
+    let Some(name) = names.pop() else {
+        return Ok(Vec::new());
+    };
+    let dirs = match context.lookup_path(&names)? {
+        Some(entry) => entry.dirs,
+        None if names.is_empty() => vec![FileId::ROOT],
+        None => return Ok(Vec::new()),
+    };
+    let mut entries = visible::entries_for_name(context.src, context.state, &dirs, &name)?;
+    if entries.iter().all(|entry| entry.name != name) {
+        // The name may be that of another name's conflict copy.
+        entries.extend(visible::lookup(context.src, context.state, &dirs, &name)?);
+    }
+    Ok(entries)
+}
+
 fn list_entries(
     context: IntentContext<'_>,
     dir: &VolumePath,
     name: &EntryName,
 ) -> CommandResult<Vec<VisibleEntry>> {
-    let read = || -> RecordResult<_> {
-        let dirs = match context.lookup_path(&dir.names())? {
-            Some(entry) => entry.dirs,
-            None if dir.is_root() => vec![FileId::ROOT],
-            None => return Ok(Vec::new()),
-        };
-        let mut entries = visible::entries_for_name(context.src, context.state, &dirs, name)?;
-        if entries.iter().all(|entry| entry.name != *name) {
-            // The name may be that of another name's conflict copy.
-            entries.extend(visible::lookup(context.src, context.state, &dirs, name)?);
-        }
-        Ok(entries)
-    };
-    Ok(read().map_err(VolumeError::from)?)
+    Ok(entries_at(context, &dir.join(name)).map_err(VolumeError::from)?)
 }
 
-/// Describes the content of an entry. A large file need not be on this node.
+/// Describes the content of a version. A large file need not be on this node.
 pub(super) fn digest_of(
     snapshot: &VolumeSnapshot,
-    entry: &VisibleEntry,
+    content: TypedBlob,
 ) -> CommandResult<EntryDigest> {
-    let bytes = || snapshot.bytes(&entry.blob);
-    Ok(match entry.kind {
+    let (kind, blob) = content;
+    let bytes = || snapshot.bytes(&blob);
+    Ok(match kind {
         FileKind::File => EntryDigest::of_file(digest(&SHA256, &bytes()?).as_ref()),
         FileKind::Large => {
             let head = manifest::parse_head(&bytes()?).map_err(CommandError::failed)?;
@@ -118,7 +127,7 @@ impl AdoptionService {
         let snapshot = history.current_snapshot(&history_tip(&view));
         for (name, answer) in command.names.iter().zip(&mut answers) {
             for entry in list_entries(context_of(&volume, &view), &command.dir, name)? {
-                let digest = digest_of(&snapshot, &entry)?;
+                let digest = digest_of(&snapshot, entry.content())?;
                 answer.versions.push((entry.name, digest));
             }
         }

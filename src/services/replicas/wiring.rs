@@ -92,6 +92,7 @@ impl ReplicaServices {
         let scans = Arc::<ScanQueue>::default();
         let passes = Arc::<PassTrigger>::default();
         let storage = VolumeTransferStorage {
+            state_dir: options.state.clone(),
             volumes: volumes.clone(),
             passes: passes.clone(),
         };

@@ -78,6 +78,11 @@ impl Volume {
         lock(&self.expiry.uploads).clone()
     }
 
+    /// Forgets one upload, whose content the history names.
+    pub fn forget_upload(&self, sha256: &Sha256) {
+        lock(&self.expiry.uploads).remove(sha256);
+    }
+
     /// Forgets the uploads before a time. No deletion may be running.
     pub fn forget_uploads_before(&self, time_ms: u64) {
         lock(&self.expiry.uploads).retain(|_, ms| *ms >= time_ms);

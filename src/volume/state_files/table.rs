@@ -138,6 +138,7 @@ pub const STATE_FILES: &[DeclaredFile] = &[
 
     // The process, and its checks.
     file("lock", Plain, Cache, "the id of the running process"),
+    file("adopting", Mark, Cache, "the lock by which an adoption defers downloads"),
     file("control.sock", Mark, Cache, "the socket for commands"),
     file("origin", Envelope, Cache, "the note by which the node recognizes a copy of its state"),
     file("stopped", Envelope, Cache, "the record of a clean stop"),

@@ -60,6 +60,9 @@ impl TransferCoordinator<'_> {
     pub(super) fn start_queued(&mut self) {
         let now = self.now();
         let free = self.count_free_places();
+        if free > 0 && !self.queue.is_empty() && self.shared.storage.defers_downloads() {
+            return;
+        }
         let mut starting = Vec::new();
         for _ in 0..self.queue.len() {
             if starting.len() >= free {

@@ -7,6 +7,7 @@
 
 pub(crate) mod contents;
 pub(crate) mod downloads;
+pub mod local_copies;
 mod lookup;
 mod objects;
 mod old_versions;
@@ -18,6 +19,7 @@ mod state;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -37,6 +39,7 @@ use cellfs_volume::{Volume, VolumeResult};
 use tokio::sync::Notify;
 
 use self::contents::OldVersions;
+use self::local_copies::DownloadDeferral;
 use self::rules::{KeepBasis, PinRules};
 use self::state::KeepState;
 use super::pass_trigger::PassTrigger;
@@ -70,6 +73,7 @@ cellfs_base::opaque_debug!(KeepService);
 
 /// Gives the transfer service access to the node's volumes.
 pub(crate) struct VolumeTransferStorage {
+    pub(crate) state_dir: PathBuf,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) passes: Arc<PassTrigger>,
 }
@@ -117,6 +121,10 @@ impl TransferStorage for VolumeTransferStorage {
 
     fn claim_room(&self, purpose: RoomUse, bytes: u64) -> bool {
         self.volumes.reserve.claim(purpose, bytes)
+    }
+
+    fn defers_downloads(&self) -> bool {
+        DownloadDeferral::is_active(&self.state_dir)
     }
 
     fn is_cached(&self, volume: &VolumeName, head: &Oid) -> bool {

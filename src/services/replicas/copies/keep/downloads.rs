@@ -18,6 +18,7 @@ use tokio::runtime::Handle;
 
 use super::KeepService;
 use super::contents::{ItemKind, StoredItem};
+use super::local_copies::DownloadDeferral;
 use crate::copies::rules::claims::ContentKey;
 
 /// The most paced downloads. The transfer service runs 16, so new files always find a place.
@@ -292,6 +293,14 @@ impl KeepService {
         if queue.end_pauses() {
             self.passes.request_pass();
         }
+        if !queue.is_empty() && DownloadDeferral::is_active(&self.options.state) {
+            // A deferred download has not stalled.
+            for running in queue.running.values_mut() {
+                running.alive = Instant::now();
+            }
+            return Ok(());
+        }
+
         let status = self.transfers.status();
         let is_any_healthy = status
             .downloads

@@ -58,7 +58,7 @@ impl WideningInquiry {
 
 impl PromiseService {
     /// Returns those of `heads` of which one of `members` has all content.
-    pub(in crate::copies) async fn find_obtainable(
+    pub async fn find_obtainable(
         &self,
         volume: &Volume,
         heads: &HashSet<Oid>,
