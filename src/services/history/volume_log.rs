@@ -11,11 +11,13 @@ use cellfs_base::git_program::install_hint;
 use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::history::file::FileHistoryEvent;
 use cellfs_model::history::{HistoryError, VolumeHistory};
 use cellfs_model::record::model::FileKind;
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::history_tip;
+use cellfs_volume::inodes::save_names::ADOPTION_PREFIX;
 
 use super::commands::LogCommand;
 use super::reports::LogEntry;
@@ -168,6 +170,20 @@ fn put_children_first(commits: Vec<(LogEntry, Vec<String>)>) -> Vec<LogEntry> {
     ordered
 }
 
+/// Lets an adopted file begin when it got its own name.
+fn hide_adoption_names(events: &mut Vec<FileHistoryEvent>) {
+    let is_staged = |path: &VolumePath| {
+        let name = path.names().pop();
+        name.is_some_and(|name| name.as_bytes().starts_with(ADOPTION_PREFIX.as_bytes()))
+    };
+    let is_adoption = |event: &FileHistoryEvent| event.from.as_ref().is_some_and(is_staged);
+    if let Some(at) = events.iter().position(is_adoption) {
+        events.truncate(at + 1);
+        events[at].what = vec!["created"];
+        events[at].from = None;
+    }
+}
+
 impl HistoryService {
     /// Lists the commits of a file, a directory or a volume, newest first.
     pub(crate) async fn list_commits(
@@ -204,11 +220,12 @@ impl HistoryService {
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
         let history = self.volumes.history(&v);
         let read = || history.file_log(&history_tip(&v.view()), path, limit);
-        let events = match v.repo().read_across_prunes(read) {
+        let mut events = match v.repo().read_across_prunes(read) {
             Ok(events) => events,
             Err(HistoryError::NotFile(_)) => return Ok(None),
             Err(e) => return Err(e.into()),
         };
+        hide_adoption_names(&mut events);
         if events
             .iter()
             .any(|e| matches!(e.content, Some((FileKind::Large, _))))
@@ -221,7 +238,7 @@ impl HistoryService {
                 .last()
                 .is_none_or(|event| !event.what.contains(&"created"));
         let names = self.members.names();
-        let entry = |e: cellfs_model::history::file::FileHistoryEvent| {
+        let entry = |e: FileHistoryEvent| {
             let refusal = e
                 .content
                 .and_then(|(kind, blob)| v.check_readable(kind, blob).err());
