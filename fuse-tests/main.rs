@@ -58,6 +58,7 @@ mod mirror_lfs;
 mod mirrors;
 mod monitoring;
 mod mounts;
+mod moving_out;
 mod one_writer;
 mod operations;
 mod ordered;

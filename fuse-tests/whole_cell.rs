@@ -278,6 +278,16 @@ fn limits_and_a_second_disk_work_with_purges_and_copies() {
     run_without_refusals("the limits", STEPS);
 }
 
+#[slow]
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn exports_have_the_current_files_of_the_cell() {
+    const STEPS: &str = "join n2 share; join n3 none; write n1 a/1 large; settle; write-local n3; write n3 a/2 small;
+        umount-export n3; write n2 b/1 large; settle; leave-export n3; leave-export n1";
+    run_without_refusals("the exports", STEPS);
+}
+
 fn run_without_refusals(title: &str, steps: &str) {
     let steps = CATALOG.parse(steps).expect("valid steps");
     let setup = SequenceSetup {

@@ -108,6 +108,14 @@ impl<'a> KnownFolders<'a> {
         })
     }
 
+    /// Removes a directory from the list.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn forget(self, dir: &Path) -> io::Result<()> {
+        self.update(|folders| folders.retain(|folder| folder.dir() != dir))
+    }
+
     fn update(self, change: impl FnOnce(&mut Vec<KnownFolder>)) -> io::Result<()> {
         // The node and a command can change the file at the same time.
         let lock = File::open(self.state)?;

@@ -1,4 +1,10 @@
 //! `cellfs volume export`: the arguments, the progress and the report. [`cellfs_interfaces::extraction`] does the work.
+//!
+//! `in_place` uses the same export for `cellfs umount --export` and `cellfs node leave --export`.
+
+pub(super) mod in_place;
+mod obstacles;
+mod work_area;
 
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
@@ -7,7 +13,9 @@ use std::time::{Duration, Instant};
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_interfaces::extraction;
-use cellfs_interfaces::extraction::{ExtractionOptions, ExtractionProgress, ExtractionRemark};
+use cellfs_interfaces::extraction::{
+    ExtractionOptions, ExtractionPhase, ExtractionProgress, ExtractionRemark, ExtractionReport,
+};
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
@@ -43,46 +51,18 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
         volume: args.volume.name()?,
         at: args.at.as_deref(),
     };
-    let is_terminal = io::stderr().is_terminal();
-    let mut due = Instant::now();
-    let report = extraction::extract(&options, &mut |progress: ExtractionProgress| {
-        if Instant::now() < due {
-            return;
-        }
-        let (start, end, pause) = if is_terminal {
-            (CLEAR_LINE, "", REDRAW_INTERVAL)
-        } else {
-            ("", "\n", LOG_INTERVAL)
-        };
-        due = Instant::now() + pause;
-        let done = progress.entries;
-        let total = progress.total;
-        let bytes = format_bytes(progress.bytes);
-        let text = format!("exporting: {done} of {total} entries, {bytes}");
-        let _ = write!(io::stderr(), "{start}{text}{end}");
-    });
-    if is_terminal {
-        let _ = write!(io::stderr(), "{CLEAR_LINE}");
-    }
-
-    let report = report?;
+    let report = with_progress(|show| extraction::extract(&options, show))?;
     if args.show.json {
         print_json(&report)?;
     } else {
         let part = or_text(report.problems.first().map(|_| "a part of "), "");
         print_raw(format!(
-            "exported {part}volume {} to {}: {}, {}, {}",
+            "exported {part}volume {} to {}: {}",
             report.volume,
             quoted(&args.dir),
-            format_count(report.files, "file", "files"),
-            format_count(report.directories, "directory", "directories"),
-            format_bytes(report.bytes)
+            describe_amounts(&report)
         ))?;
-        for (label, remarks) in [("note", &report.notes), ("problem", &report.problems)] {
-            for remark in remarks {
-                print_note(describe(label, remark));
-            }
-        }
+        print_remarks(&report);
     }
 
     let what = match report.problems.len() {
@@ -94,6 +74,54 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
         "a running node fetches missing content from other members; or export on another node, or \
          an earlier state with --at",
     ))
+}
+
+/// Runs `work`, and shows the progress that it reports.
+fn with_progress<T>(work: impl FnOnce(&mut dyn FnMut(ExtractionProgress)) -> T) -> T {
+    let is_terminal = io::stderr().is_terminal();
+    let mut due = Instant::now();
+    let result = work(&mut |progress: ExtractionProgress| {
+        if Instant::now() < due {
+            return;
+        }
+        let (start, end, pause) = if is_terminal {
+            (CLEAR_LINE, "", REDRAW_INTERVAL)
+        } else {
+            ("", "\n", LOG_INTERVAL)
+        };
+        due = Instant::now() + pause;
+        let (verb, unit) = match progress.phase {
+            ExtractionPhase::Fetching => ("fetching", "large files"),
+            ExtractionPhase::Writing => ("exporting", "entries"),
+            ExtractionPhase::Verifying => ("verifying", "entries"),
+        };
+        let done = progress.entries;
+        let total = progress.total;
+        let bytes = format_bytes(progress.bytes);
+        let text = format!("{verb}: {done} of {total} {unit}, {bytes}");
+        let _ = write!(io::stderr(), "{start}{text}{end}");
+    });
+    if is_terminal {
+        let _ = write!(io::stderr(), "{CLEAR_LINE}");
+    }
+    result
+}
+
+fn describe_amounts(report: &ExtractionReport) -> String {
+    format!(
+        "{}, {}, {}",
+        format_count(report.files, "file", "files"),
+        format_count(report.directories, "directory", "directories"),
+        format_bytes(report.bytes)
+    )
+}
+
+fn print_remarks(report: &ExtractionReport) {
+    for (label, remarks) in [("note", &report.notes), ("problem", &report.problems)] {
+        for remark in remarks {
+            print_note(describe(label, remark));
+        }
+    }
 }
 
 fn describe(label: &str, remark: &ExtractionRemark) -> String {

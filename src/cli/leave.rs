@@ -1,6 +1,7 @@
 //! The command `leave`, the progress of a handover, which `drain` shows too, and the losses, which `forget` shows too.
 
 use std::io::{self, IsTerminal};
+use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
@@ -17,8 +18,10 @@ use cellfs_services::members::secret::HasSecretCommand;
 use clap::Args;
 
 use super::args::StateArgs;
-use super::output::{confirm, print_note};
-use super::umount::stop_node;
+use super::export::in_place::{NodeExport, export_folders};
+use super::output::{can_ask, confirm, print_note, sanitize};
+use super::paths::quoted;
+use super::umount::{pin_state, stop_node};
 
 /// The time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -140,11 +143,55 @@ pub(super) struct LeaveArgs {
     /// Leave at once, even as the last member; lists the content that is lost
     #[arg(long)]
     force: bool,
+    /// First turn each mounted folder into plain files, and leave only if that succeeds
+    #[arg(long)]
+    export: bool,
+    /// Print the result of --export as JSON
+    #[arg(long, requires = "export")]
+    json: bool,
     #[command(flatten)]
     state: StateArgs,
 }
 
-/// Leaves the cell. On a terminal, the last member asks first.
+/// Returns what to export before the node leaves, if the flag or the user's answer asks for that.
+fn choose_export(args: &LeaveArgs, state: &Path) -> CommandResult<Option<NodeExport>> {
+    if !args.export && !can_ask() {
+        return Ok(None);
+    }
+    let plan = match NodeExport::plan(state) {
+        // A node that is broken must still be able to go.
+        Err(failure) if !args.export => {
+            print_note(format!("Warning: cannot list the folders: {failure}"));
+            return Ok(None);
+        }
+        plan => plan?,
+    };
+    plan.omissions.iter().for_each(print_note);
+
+    if !args.export {
+        let dirs = Vec::from_iter(
+            plan.folders
+                .iter()
+                .map(|folder| sanitize(&quoted(&folder.dir))),
+        );
+        let question = format!(
+            "The files in {} will be gone from there.\nKeep them there as plain files?",
+            dirs.join(", ")
+        );
+        if dirs.is_empty() || !confirm(&question) {
+            return Ok(None);
+        }
+    }
+    if !plan.omissions.is_empty() && can_ask() {
+        require_yes(
+            "Leave without the files of unmounted volumes?",
+            "this node is still a member",
+        )?;
+    }
+    Ok(Some(plan))
+}
+
+/// Leaves the cell. On a terminal, the last member asks first, and every member offers to export its folders.
 pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
     let state = &args.state;
     let dir = args.state.dir();
@@ -180,15 +227,42 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
         state.call(&HandoverCommand { node: None })?;
     }
 
+    if is_last && !force && args.export {
+        // The node would refuse only after the export.
+        let hint = "`cellfs node leave --export --force` confirms; `cellfs umount --all --export` keeps the cell";
+        return Err(CommandError::failed(LAST_MEMBER).hint(hint));
+    }
+    let export = choose_export(args, &dir)?;
+    if let Some(plan) = &export {
+        export_folders(&dir, &plan.folders, args.json)
+            .inspect_err(|_| print_note("This node is still a member."))?;
+    }
+    let exported = export.map(|plan| plan.folders).unwrap_or_default();
+
+    let state = &pin_state(dir.clone());
     let status = state.call(&StatusCommand)?;
     // A node of an earlier release does not know the question.
     let has_secret = state.call(&HasSecretCommand).unwrap_or(false);
-    let local_paths: u64 = status.volumes.iter().map(|entry| entry.local).sum();
+    let is_exported = |volume: &str| {
+        exported
+            .iter()
+            .any(|folder| folder.volume.as_str() == volume)
+    };
+    let unexported = status
+        .volumes
+        .iter()
+        .filter(|entry| !is_exported(&entry.name));
+    let local_paths: u64 = unexported.map(|entry| entry.local).sum();
     stop_node(state, |client| {
         if force {
             client.call(&LeaveCommand { force })
         } else {
             show_progress_during(state, None, || client.call(&LeaveCommand { force }))
+        }
+    })
+    .inspect_err(|_| {
+        if !exported.is_empty() {
+            print_note("The export is complete. Only `cellfs node leave` remains to be repeated.");
         }
     })?;
     print_note("This node has left the cell.");
@@ -213,9 +287,15 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
             status.node
         ));
     }
-    if is_last {
+    if is_last && !exported.is_empty() {
         print_note(format!(
-            "the last member left, so the cell has ended. To start a new cell with the same files, \
+            "the last member left, so the cell has ended. Its history stays in {} until you remove that directory",
+            dir.display()
+        ));
+    } else if is_last {
+        print_note(format!(
+            "the last member left, so the cell has ended. `cellfs volume export DIR` still writes its files to a \
+             directory. To start a new cell with the same files, \
              remove {} and mount again",
             dir.join("cell").display()
         ));

@@ -19,7 +19,7 @@ use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::health::reports::NodeStatus;
 use clap::Subcommand;
 
-use self::unit::{GENERATED_MARK, ServiceFolder, ServicePlan};
+use self::unit::{GENERATED_MARK, ServiceFolder, ServicePlan, remove_from_drop_in};
 use super::args::StateArgs;
 use super::cells::{self, LocalCell};
 use super::config::keys::{FOLDER_KEYS, SettingKey};
@@ -60,6 +60,62 @@ pub(super) fn note_if_only_default_starts(state: &Path) {
             "Unlike the default cell, it does not start at boot until you run: cellfs service enable",
         );
     }
+}
+
+/// Keeps the service of a node from mounting a folder at the next boot.
+pub(super) fn remove_folder(state: &Path, dir: &Path) -> CommandResult<()> {
+    // A user without a home directory has no units.
+    let Ok(service) = NodeService::of(state) else {
+        return Ok(());
+    };
+    let drop_in = fs::read_to_string(service.drop_in()).unwrap_or_default();
+    if !drop_in.starts_with(GENERATED_MARK) {
+        if service.is_enabled() {
+            print_note(format!(
+                "Warning: if {} mounts {}, it hides the plain files at the next boot. To prevent that, run \
+                 `cellfs service enable`, which takes the present folders, or `cellfs service disable`.",
+                service.name,
+                quoted(dir)
+            ));
+        }
+        return Ok(());
+    }
+
+    let changed = remove_from_drop_in(&drop_in, dir);
+    if changed != drop_in {
+        write_unit_file(&service.drop_in(), &changed)?;
+        print_note(format!(
+            "{} no longer mounts {}.",
+            service.name,
+            quoted(dir)
+        ));
+    }
+    // systemd would restart a failed node with the old commands.
+    if has_systemd()
+        && let Err(failure) = service.control(&["daemon-reload"])
+    {
+        print_note(format!("Warning: {failure}"));
+    }
+    Ok(())
+}
+
+/// Warns if `/etc/fstab` mounts a folder on a directory that has plain files now.
+pub(super) fn warn_of_fstab_entry(dir: &Path) {
+    let table = fs::read("/etc/fstab").unwrap_or_default();
+    if has_fstab_entry(&String::from_utf8_lossy(&table), dir) {
+        print_note(format!(
+            "Warning: /etc/fstab mounts a folder on {}, which would hide the plain files. Remove that line.",
+            quoted(dir)
+        ));
+    }
+}
+
+fn has_fstab_entry(table: &str, dir: &Path) -> bool {
+    table.lines().any(|line| {
+        let fields = Vec::from_iter(line.split_whitespace());
+        matches!(fields[..], [source, place, "cellfs" | "fuse.cellfs", ..]
+            if !source.starts_with('#') && Path::new(&place.replace(r"\040", " ")) == dir)
+    })
 }
 
 /// The systemd service of one state directory.
@@ -389,4 +445,17 @@ fn remove_files(service: &NodeService) -> io::Result<()> {
         fs::remove_file(service.dir.join(&service.name))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_active_line_of_cellfs_is_an_entry() {
+        let table =
+            "#cell /off cellfs defaults\n/dev/a /disk ext4 rw\ncell\t/a\\040b/ cellfs nofail 0 0\n";
+        let found = ["/off", "/disk", "/a b"].map(|dir| has_fstab_entry(table, Path::new(dir)));
+        assert_eq!(found, [false, false, true]);
+    }
 }

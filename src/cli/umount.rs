@@ -15,6 +15,8 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::args::StateArgs;
 use super::cells;
+use super::cells::folders::read_known;
+use super::export::in_place::{NodeExport, export_folder, export_folders};
 use super::mount_point::{canonical_mount_point, detach_dead_mount, is_cellfs_mount, is_dead};
 use super::output::{print_line, print_note};
 use super::paths::quoted;
@@ -28,7 +30,7 @@ const EXIT_TIMEOUT: Timespec = Timespec {
 };
 
 #[derive(Debug, Args)]
-#[command(override_usage = "cellfs umount <DIR>\n       cellfs umount --all")]
+#[command(override_usage = "cellfs umount [--export] <DIR>\n       cellfs umount [--export] --all")]
 pub(super) struct UmountArgs {
     /// Folder to unmount
     #[arg(value_name = "DIR", required_unless_present = "all")]
@@ -36,6 +38,12 @@ pub(super) struct UmountArgs {
     /// Unmount every folder and stop the node; outside a folder, those of all cells
     #[arg(long, conflicts_with = "dir")]
     all: bool,
+    /// Leave the current files in the folder's place, as plain files that no longer sync
+    #[arg(long)]
+    export: bool,
+    /// Print the result of --export as JSON
+    #[arg(long, requires = "export", conflicts_with = "all")]
+    json: bool,
     #[command(flatten)]
     state: StateArgs,
 }
@@ -44,17 +52,24 @@ pub(super) fn run(args: &UmountArgs) -> CommandResult<()> {
     let state = args.state.dir();
     let Some(dir) = &args.dir else {
         return match cells::list_unless_chosen(&args.state) {
-            Some(all) => cells::run_for_each(&all, stop_if_running),
+            Some(all) => cells::run_for_each(&all, |cell| stop_if_running(cell, args.export)),
+            None if args.export => export_and_stop(&args.state),
             None => stop(&args.state),
         };
     };
     let dir = canonical_mount_point(dir);
+    if args.export {
+        export_folder(&state, &dir, args.json)?;
+        if StateLock::is_held(&state) {
+            note_running_node();
+        }
+        return Ok(());
+    }
+
     let refused = match ControlClient::try_connect(&state)? {
         Some(mut client) => match client.call(&DetachCommand { dir: dir.clone() }) {
             Ok(()) => {
-                if io::stderr().is_terminal() {
-                    print_note("The node keeps running and syncing. To stop it: cellfs node stop");
-                }
+                note_running_node();
                 return Ok(());
             }
             Err(failure) => failure,
@@ -78,11 +93,45 @@ pub(super) fn run(args: &UmountArgs) -> CommandResult<()> {
     Ok(())
 }
 
-fn stop_if_running(state: &StateArgs) -> CommandResult<()> {
-    if StateLock::holder(&state.dir()).is_some() {
+fn note_running_node() {
+    if io::stderr().is_terminal() {
+        print_note("The node keeps running and syncing. To stop it: cellfs node stop");
+    }
+}
+
+fn stop_if_running(state: &StateArgs, exports: bool) -> CommandResult<()> {
+    let is_running = StateLock::holder(&state.dir()).is_some();
+    if is_running && exports {
+        export_and_stop(state)?;
+    } else if is_running {
         stop(state)?;
+    } else if exports {
+        for folder in read_known(&state.dir())? {
+            let dir = quoted(folder.dir());
+            print_note(format!(
+                "{dir} is not mounted, so it is not exported; `cellfs umount --export {dir}` does that."
+            ));
+        }
     }
     print_line("stopped")
+}
+
+fn export_and_stop(state: &StateArgs) -> CommandResult<()> {
+    // This failure has the better hints.
+    drop(state.connect()?);
+    let dir = state.dir();
+    let plan = NodeExport::plan(&dir)?;
+    plan.omissions.iter().for_each(print_note);
+    export_folders(&dir, &plan.folders, false)?;
+    stop(&pin_state(dir))
+}
+
+/// Names a node by the absolute path of its state, which still holds when the working directory was in a former folder.
+pub(super) fn pin_state(dir: PathBuf) -> StateArgs {
+    StateArgs {
+        state: Some(dir),
+        cell: None,
+    }
 }
 
 pub(super) fn stop(state: &StateArgs) -> CommandResult<()> {

@@ -2,7 +2,8 @@
 //!
 //! The extraction runs in the command's process, with or without a node. `plan` lists the entries,
 //! `content` reads their bytes, and `target` creates them. A running node only commits its
-//! pending writes first, and supplies the content that the disk lacks (`node_link`).
+//! pending writes first, and supplies the content that the disk lacks (`node_link`). Before an
+//! extraction takes the place of a folder, `survey` measures it and fetches that content.
 //!
 //! Invariants: the extraction writes nothing to the state directory. A file gets its name only when it
 //! is complete, and all stored content is verified by its hash. Whatever is missing from the result
@@ -11,6 +12,7 @@
 mod content;
 mod node_link;
 mod plan;
+mod survey;
 mod target;
 
 use std::collections::HashMap;
@@ -20,6 +22,7 @@ use std::{fs, io};
 use cellfs_base::config;
 use cellfs_base::descriptors;
 use cellfs_base::id::VolumeName;
+use cellfs_base::io_error::if_present;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::{HistoryTip, VolumeHistory};
@@ -30,11 +33,13 @@ use cellfs_services::volumes::content_disk::ContentDisk;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::large::content_dir;
 use cellfs_volume::recovery::offline::OfflineVolume;
+use rustix::fs::FileType;
 use serde::Serialize;
 
 use self::content::{ContentFailure, ExtractionContentReader};
 use self::node_link::RunningNodeLink;
-use self::plan::{ExtractionItem, ItemContent, RescueNames, plan_items};
+use self::plan::{ExtractionItem, ItemContent, ItemSource, RescueNames, plan_items};
+pub use self::survey::ExtractionSurvey;
 use self::target::{ExtractionTarget, is_out_of_space};
 
 /// What to extract, and where.
@@ -52,9 +57,23 @@ pub struct ExtractionOptions<'a> {
     pub at: Option<&'a str>,
 }
 
+/// What an extraction is doing.
+#[derive(Debug, Clone, Copy, Default)]
+pub enum ExtractionPhase {
+    /// The node fetches large files from other members.
+    Fetching,
+    /// The entries are created.
+    #[default]
+    Writing,
+    /// The entries are read back.
+    Verifying,
+}
+
 /// How far an extraction has come.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ExtractionProgress {
+    /// The phase, to which the counts belong.
+    pub phase: ExtractionPhase,
     /// The entries that are finished, directories included.
     pub entries: usize,
     /// All entries.
@@ -119,6 +138,75 @@ pub fn extract(
     options: &ExtractionOptions<'_>,
     show: &mut dyn FnMut(ExtractionProgress),
 ) -> CommandResult<ExtractionReport> {
+    plan_extraction(options)?.write(ExtractionPurpose::Copy, show)
+}
+
+/// Like [`extract`], and reads every entry back from the disk. An entry that differs is a problem in the report.
+///
+/// The files that [`ExtractionSurvey::fetch_absent`] has put into `fetched` move into the extraction.
+///
+/// # Errors
+/// See [`extract`].
+pub fn extract_verified(
+    options: &ExtractionOptions<'_>,
+    fetched: &Path,
+    show: &mut dyn FnMut(ExtractionProgress),
+) -> CommandResult<ExtractionReport> {
+    plan_extraction(options)?.write(ExtractionPurpose::Replacement { fetched }, show)
+}
+
+#[derive(Clone, Copy)]
+enum ExtractionPurpose<'a> {
+    Copy,
+    /// The extraction is to take the place of a folder.
+    Replacement {
+        fetched: &'a Path,
+    },
+}
+
+/// An extraction of which nothing is written yet.
+struct PlannedExtraction {
+    dir: PathBuf,
+    reader: ExtractionContentReader,
+    items: Vec<ExtractionItem>,
+    names: RescueNames,
+    report: ExtractionReport,
+    volume: OfflineVolume,
+}
+
+impl PlannedExtraction {
+    fn write(
+        self,
+        purpose: ExtractionPurpose<'_>,
+        show: &mut dyn FnMut(ExtractionProgress),
+    ) -> CommandResult<ExtractionReport> {
+        let dir = self.dir;
+        let cannot_write = |error| {
+            CommandError::failed(format!("cannot write to {}: {error}", dir.display())).hint(
+                match purpose {
+                    ExtractionPurpose::Copy => {
+                        "remove the incomplete export, and use a writable disk with enough space"
+                    }
+                    ExtractionPurpose::Replacement { .. } => {
+                        "make room on that disk, and repeat the command"
+                    }
+                },
+            )
+        };
+        let run = ExtractionRun {
+            reader: self.reader,
+            target: ExtractionTarget::create(&dir).map_err(cannot_write)?,
+            progress: ExtractionProgress::default(),
+            names: self.names,
+            report: self.report,
+            purpose,
+            show,
+        };
+        run.write_all(&self.items).map_err(cannot_write)
+    }
+}
+
+fn plan_extraction(options: &ExtractionOptions<'_>) -> CommandResult<PlannedExtraction> {
     descriptors::raise_limit();
     let volumes = list_volumes(options.state)?;
     let dir = target::check_destination(options.dir, options.state)?;
@@ -177,19 +265,14 @@ pub fn extract(
         note_unsettled_stores(&history, &now, &mut report);
     }
     let (items, names) = plan_items(&volume, &volume_dir, &snapshot, is_past, &mut report);
-    let cannot_write = |error| {
-        CommandError::failed(format!("cannot write to {}: {error}", dir.display()))
-            .hint("remove the incomplete export, and use a writable disk with enough space")
-    };
-    let run = ExtractionRun {
+    Ok(PlannedExtraction {
         reader: ExtractionContentReader::new(&volume_dir, &volume.content_dir, snapshot, node),
-        target: ExtractionTarget::create(&dir).map_err(cannot_write)?,
-        progress: ExtractionProgress::default(),
+        dir,
+        items,
         names,
         report,
-        show,
-    };
-    run.write_all(&items).map_err(cannot_write)
+        volume,
+    })
 }
 
 /// Fails if the node has yet to receive the volume, because the export would look whole.
@@ -364,6 +447,7 @@ struct ExtractionRun<'a> {
     names: RescueNames,
     report: ExtractionReport,
     progress: ExtractionProgress,
+    purpose: ExtractionPurpose<'a>,
     show: &'a mut dyn FnMut(ExtractionProgress),
 }
 
@@ -371,7 +455,7 @@ impl ExtractionRun<'_> {
     fn write_all(mut self, items: &[ExtractionItem]) -> io::Result<ExtractionReport> {
         self.progress.total = items.len();
         let mut first_names = HashMap::new();
-        let mut dirs = Vec::new();
+        let mut written = Vec::new();
         for item in items {
             (self.show)(self.progress);
             self.progress.entries += 1;
@@ -379,8 +463,12 @@ impl ExtractionRun<'_> {
                 .identity
                 .and_then(|identity| first_names.get(&identity).copied());
             match self.write(item, first_name) {
-                Ok(()) if matches!(item.content, ItemContent::Directory) => dirs.push(item),
+                Ok(()) if matches!(item.content, ItemContent::Directory) => {
+                    self.report.directories += u64::from(!item.path.is_root());
+                    written.push(item);
+                }
                 Ok(()) => {
+                    written.push(item);
                     self.report.files += 1;
                     if let Some(identity) = item.identity {
                         first_names.entry(identity).or_insert(&item.path);
@@ -391,15 +479,105 @@ impl ExtractionRun<'_> {
             }
         }
 
+        // The modes may forbid reading, so a verification precedes them.
+        if self.is_verified() {
+            self.verify_all(&written)?;
+        } else {
+            written.retain(|item| matches!(item.content, ItemContent::Directory));
+        }
+
         // Directories come last and from the inside out: creating an entry changes the time of its
         // directory, inherits a default ACL, and needs the permission to write.
-        for dir in dirs.iter().rev() {
-            self.target.set_attributes(&dir.path, &dir.attributes);
-            self.report.directories += u64::from(!dir.path.is_root());
+        for item in written.iter().rev() {
+            self.target.set_attributes(&item.path, &item.attributes);
         }
         (self.show)(self.progress);
         self.target.finish(&mut self.report)?;
         Ok(self.report)
+    }
+
+    fn is_verified(&self) -> bool {
+        matches!(self.purpose, ExtractionPurpose::Replacement { .. })
+    }
+
+    fn verify_all(&mut self, items: &[&ExtractionItem]) -> io::Result<()> {
+        self.target.sync()?;
+        self.progress = ExtractionProgress {
+            phase: ExtractionPhase::Verifying,
+            entries: 0,
+            total: items.len(),
+            bytes: 0,
+        };
+        for item in items {
+            (self.show)(self.progress);
+            self.progress.entries += 1;
+            let reason = match self.is_on_disk(item) {
+                Ok(true) => continue,
+                Ok(false) => "the exported entry differs from the folder's".to_owned(),
+                Err(ContentFailure::Write(error)) => format!("cannot read it back: {error}"),
+                Err(failure) => failure.to_string(),
+            };
+            self.report.add_problem(Some(&item.path), reason);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the target has an item with the right type and content.
+    fn is_on_disk(&mut self, item: &ExtractionItem) -> Result<bool, ContentFailure> {
+        let path = &item.path;
+        Ok(match &item.content {
+            ItemContent::Directory => self.target.read_type(path)? == FileType::Directory,
+            ItemContent::Special(kind, _) => self.target.read_type(path)? == *kind,
+            ItemContent::Symlink(source) => {
+                self.target.read_symlink(path)? == self.reader.read_link(source)?
+            }
+            ItemContent::File(source) => {
+                let file = self.target.open_uncached(path)?;
+                self.progress.bytes += file.metadata()?.len();
+                self.reader.is_copy(source, &file)?
+            }
+        })
+    }
+
+    /// Moves a file that was fetched beforehand into place. Returns its length, or `None` if there is no such file.
+    fn take_fetched(&mut self, path: &VolumePath, source: &ItemSource) -> io::Result<Option<u64>> {
+        let (ExtractionPurpose::Replacement { fetched }, ItemSource::Large(head)) =
+            (self.purpose, source)
+        else {
+            return Ok(None);
+        };
+        let file = survey::locate_fetched(fetched, head);
+        let Some(metadata) = if_present(fs::metadata(&file))? else {
+            return Ok(None);
+        };
+        self.target.take_file(&file)?;
+        self.target.name_file(path)?;
+        Ok(Some(metadata.len()))
+    }
+
+    fn write_file(
+        &mut self,
+        path: &VolumePath,
+        source: &ItemSource,
+    ) -> Result<u64, ContentFailure> {
+        if let Some(len) = self.take_fetched(path, source)? {
+            self.progress.bytes += len;
+            return Ok(len);
+        }
+
+        let file = self.target.begin_file()?;
+        let progress = &mut self.progress;
+        let show = &mut *self.show;
+        let written = self.reader.copy(source, &file, &mut |bytes| {
+            progress.bytes += bytes;
+            show(*progress);
+        });
+        if matches!(written, Err(ContentFailure::Write(_))) {
+            self.target.discard_file();
+        }
+        let len = written?;
+        self.target.name_file(path)?;
+        Ok(len)
     }
 
     fn write(
@@ -426,22 +604,13 @@ impl ExtractionRun<'_> {
                 self.target.create_symlink(path, &text)?;
             }
             ItemContent::File(source) => {
-                let file = self.target.begin_file()?;
-                let progress = &mut self.progress;
-                let show = &mut *self.show;
-                let written = self.reader.copy(source, &file, &mut |bytes| {
-                    progress.bytes += bytes;
-                    show(*progress);
-                });
-                if matches!(written, Err(ContentFailure::Write(_))) {
-                    self.target.discard_file();
-                }
-                let len = written?;
-                self.target.name_file(path)?;
+                let len = self.write_file(path, source)?;
                 self.report.bytes += len;
             }
         }
-        self.target.set_attributes(path, &item.attributes);
+        if !self.is_verified() {
+            self.target.set_attributes(path, &item.attributes);
+        }
         Ok(())
     }
 

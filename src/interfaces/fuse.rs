@@ -44,6 +44,7 @@ pub mod folders;
 mod gate;
 mod handle;
 mod hidden_markers;
+mod last_writes;
 mod listing;
 mod local;
 mod lock_owners;

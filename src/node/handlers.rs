@@ -13,7 +13,10 @@ use cellfs_interfaces::http::{BulkConnectionHandler, NodeEndpoints};
 use cellfs_network::peers::PeerNetwork;
 use cellfs_services::adoption::commands::{CoveredCommand, CoveredReport};
 use cellfs_services::blocking::Blocking;
-use cellfs_services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
+use cellfs_services::lifecycle::{
+    AttachCommand, DetachCommand, DetachStoppedCommand, FinishWritesCommand, RestartCommand,
+    ShutdownCommand,
+};
 use cellfs_services::ordering::IdleLeases;
 use futures::future::BoxFuture;
 use tokio::net::TcpStream;
@@ -119,6 +122,14 @@ pub(super) fn command_table(node: &Arc<NodeInner>) -> CommandTable {
     table.add(node, NodeInner::attach);
     table.add_blocking(node, |node, DetachCommand { dir }| {
         node.folders.unmount(&dir)
+    });
+    table.add_blocking(node, |node, command: FinishWritesCommand| {
+        let volume = node.cell.volumes.require(Some(command.volume))?;
+        let folder = command.stopped_folder.as_deref();
+        node.folders.finish_writes(&volume, folder)
+    });
+    table.add_blocking(node, |node, DetachStoppedCommand { dir }| {
+        node.folders.unmount_stopped(&dir)
     });
     table.add(node, NodeInner::report_covered);
     table.add_with_progress(node, change_cell);

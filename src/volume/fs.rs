@@ -261,6 +261,7 @@ impl VolumeFs {
             return Err(VolumeError::ReadOnly);
         }
         self.volume.check_not_sealed()?;
+        self.volume.write_stops.check(self.mount)?;
         // Overlay writes bypass the journal, so check explicitly that the journal still works.
         Ok(self.volume.check_writable()?)
     }

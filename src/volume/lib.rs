@@ -286,6 +286,8 @@ pub struct Volume {
     refuses_commits: AtomicBool,
     /// Set while the node hands its last writes over; see [`Volume::set_sealed`].
     is_sealed: AtomicBool,
+    /// The mounts whose folders are being replaced by plain files.
+    pub write_stops: rules::write_stops::WriteStops,
 }
 
 impl std::fmt::Debug for Volume {
@@ -405,6 +407,7 @@ impl Volume {
             recovery_deferred: AtomicBool::new(false),
             refuses_commits: AtomicBool::new(false),
             is_sealed: AtomicBool::new(false),
+            write_stops: Default::default(),
         });
         let last_admitted = committing::correction::find_last_admitted(&found.entries);
         match start {

@@ -7,3 +7,4 @@ pub mod limits;
 pub mod media;
 pub(crate) mod read_only;
 mod tree_summaries;
+pub mod write_stops;

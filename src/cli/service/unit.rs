@@ -66,6 +66,28 @@ fn quote_argument(word: impl AsRef<OsStr>) -> String {
     quote(word).replace('$', "$$")
 }
 
+/// Returns a text of [`ServicePlan::render_drop_in`] without the mount of one folder.
+pub(super) fn remove_from_drop_in(text: &str, dir: &Path) -> String {
+    // A quote inside a word has a backslash before it, so only a whole word follows a space.
+    let word = format!(" {}", quote_argument(dir));
+    let mut kept = String::new();
+    for line in text.lines() {
+        let before_options = line.rsplit_once(" -o ").map_or("", |(start, _)| start);
+        if line.starts_with("ExecStartPost=") && before_options.ends_with(&word) {
+            continue;
+        }
+        let first_folder = line
+            .strip_suffix(&word)
+            .filter(|_| line.starts_with("ExecStart="));
+        match first_folder.and_then(|start| start.rsplit_once(" -o ")) {
+            Some((start, _)) => kept += &start.replacen("\" mount -f ", "\" serve -f ", 1),
+            None => kept += line,
+        }
+        kept.push('\n');
+    }
+    kept
+}
+
 impl ServicePlan {
     /// Returns the unit of the package without the commands that the drop-in file has.
     pub(super) fn render_unit(&self) -> String {
@@ -198,6 +220,35 @@ mod tests {
             assert!(commands.len() == 1 && commands[0].starts_with("ExecStop="));
             assert!(!unit.contains("Before="));
         }
+    }
+
+    #[test]
+    fn a_folder_leaves_the_drop_in_file_and_the_others_stay() {
+        let render = |dirs: &[&str]| {
+            let folder = |dir: &&str| ServiceFolder {
+                dir: dir.into(),
+                volume: "cell".to_owned(),
+                options: MountOptions::default(),
+            };
+            let folders = dirs.iter().map(folder).collect();
+            ServicePlan {
+                folders,
+                ..plan(true)
+            }
+            .render_drop_in()
+        };
+        let first = "/a -o $b";
+        let second = "/c \"/d";
+        let all = render(&[first, second, "/d"]);
+        let remove = |dir: &str| remove_from_drop_in(&all, Path::new(dir));
+        assert_eq!(remove("/other"), all);
+        assert_eq!(remove("/d"), render(&[first, second]));
+        assert_eq!(remove(second), render(&[first, "/d"]));
+
+        let served = remove(first);
+        let start = "\nExecStart=\"/usr/bin/cellfs\" serve -f --state \"/state\" --volume=cell\n";
+        assert!(served.contains(start), "{served}");
+        assert_eq!(served.matches("mount.cellfs").count(), 2);
     }
 
     #[test]

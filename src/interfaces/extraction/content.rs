@@ -6,7 +6,7 @@
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -93,6 +93,14 @@ impl Write for SparseFileWriter<'_> {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// Opens a plain file of the state directory.
+fn open_stored(path: &Path) -> Result<File, ContentFailure> {
+    // A program may have replaced the file by a link or a pipe since the listing.
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = rustix::fs::open(path, flags, Mode::empty()).map_err(unreadable)?;
+    Ok(file.into())
 }
 
 /// Copies a plain file, up to the length that the file has at the start.
@@ -191,17 +199,70 @@ impl ExtractionContentReader {
                     None => Ok(to.write_all(&bytes)?),
                 }
             }
-            ItemSource::Large(id) => {
-                let head = manifest::parse_head(&self.blob(id)?).map_err(unreadable)?;
-                self.copy_chunks(&head, to)
-            }
+            ItemSource::Large(id) => self.copy_chunks(&self.read_head(id)?, to),
             ItemSource::OpenFile(file) => copy_plain(file, to),
-            ItemSource::Path(path) => {
-                // A program may have replaced the file by a link or a pipe since the listing.
-                let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-                let file = rustix::fs::open(path, flags, Mode::empty()).map_err(unreadable)?;
-                copy_plain(&file.into(), to)
+            ItemSource::Path(path) => copy_plain(&open_stored(path)?, to),
+        }
+    }
+
+    /// Returns whether `file` has the content of `source`. A failure to read `file` is a [`ContentFailure::Write`].
+    pub(super) fn is_copy(
+        &self,
+        source: &ItemSource,
+        mut file: &File,
+    ) -> Result<bool, ContentFailure> {
+        let expected = match source {
+            ItemSource::Large(id) => self.read_head(id)?.sha256,
+            ItemSource::OpenFile(original) => cut::sha256(original).map_err(unreadable)?,
+            ItemSource::Path(path) => cut::sha256(&open_stored(path)?).map_err(unreadable)?,
+            ItemSource::GitBlob(id) => match pointer::parse_pointer(&self.blob(id)?) {
+                Some((sha256, _)) => sha256,
+                None => return self.is_copy(&ItemSource::Blob(*id), file),
+            },
+            ItemSource::Memory(bytes) => {
+                let id = id_of(ObjectKind::Blob, bytes);
+                return self.is_copy(&ItemSource::Blob(id), file);
             }
+            ItemSource::Blob(id) => {
+                let mut bytes = Vec::new();
+                file.read_to_end(&mut bytes)?;
+                return Ok(id_of(ObjectKind::Blob, &bytes) == *id);
+            }
+        };
+        Ok(cut::sha256(file)? == expected)
+    }
+
+    pub(super) fn read_head(&self, id: &Oid) -> Result<ManifestHead, ContentFailure> {
+        manifest::parse_head(&self.blob(id)?).map_err(unreadable)
+    }
+
+    /// Returns the length of a large file without its holes.
+    pub(super) fn count_data_bytes(&self, head: &ManifestHead) -> u64 {
+        let mut load = |id: &Oid, kind: ManifestNodeKind| self.read_manifest_node(id, kind);
+        let mut cursor = ManifestCursor::new(head, 0);
+        let mut bytes = head.len;
+        while let Ok(Some(place)) = cursor.next(&mut load) {
+            if ChunkSalvager::is_hole(&place.chunk) {
+                bytes = bytes.saturating_sub(place.chunk.len.into());
+            }
+        }
+        bytes
+    }
+
+    /// Returns whether a node runs, and would have to fetch a part of a large file.
+    pub(super) fn needs_fetch(&self, head: &ManifestHead) -> bool {
+        let node = self.node.as_ref();
+        node.is_some_and(|node| !node.has_all_of(Cid::File(head.sha256.0)))
+    }
+
+    fn read_manifest_node(
+        &self,
+        id: &Oid,
+        kind: ManifestNodeKind,
+    ) -> Result<Arc<Vec<u8>>, ObjectError> {
+        match kind {
+            ManifestNodeKind::Blob => self.object(id, ObjectKind::Blob),
+            ManifestNodeKind::Tree => self.object(id, ObjectKind::Tree),
         }
     }
 
@@ -227,10 +288,7 @@ impl ExtractionContentReader {
         head: &ManifestHead,
         to: &mut SparseFileWriter<'_>,
     ) -> Result<(), ContentFailure> {
-        let mut load = |id: &Oid, kind| match kind {
-            ManifestNodeKind::Blob => self.object(id, ObjectKind::Blob),
-            ManifestNodeKind::Tree => self.object(id, ObjectKind::Tree),
-        };
+        let mut load = |id: &Oid, kind: ManifestNodeKind| self.read_manifest_node(id, kind);
         let head_id = id_of(ObjectKind::Blob, &head.encode());
         let mut cursor = ManifestCursor::new(head, 0);
         let mut node = self.node.as_ref();

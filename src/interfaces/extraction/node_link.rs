@@ -16,7 +16,9 @@ use cellfs_base::path::VolumePath;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_services::levels::commands::SyncCommand;
-use cellfs_services::objects::commands::{ChunkReadCommand, GetCommand, ObjectQuery};
+use cellfs_services::objects::commands::{
+    ChunkReadCommand, GetCommand, ObjectQuery, StatObjectCommand,
+};
 use cellfs_services::volumes::awaited::RECEIPT_WAIT;
 use cellfs_services::volumes::commands::{DefaultBranchCommand, PathRequest};
 use cellfs_storage::chunk::ChunkId;
@@ -104,6 +106,14 @@ impl RunningNodeLink {
         };
         self.ask(|client| client.call_with_progress(&request, |_| ()))
             .is_ok()
+    }
+
+    /// Returns whether the node says that it stores all of some content.
+    pub(super) fn has_all_of(&self, id: Cid) -> bool {
+        let volume = Some(self.volume.clone());
+        let command = StatObjectCommand(ObjectQuery { volume, id });
+        let stat = self.ask(|client| client.call(&command));
+        stat.is_ok_and(|stat| stat.length_here >= stat.length)
     }
 
     /// Streams content by id. The caller must verify the content.

@@ -18,7 +18,8 @@ use cellfs_base::limit::PATH_BYTES_MAX;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use rustix::fs::{
-    AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, Timespec, Timestamps, Uid, XattrFlags,
+    Advice, AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, Timespec, Timestamps, Uid,
+    XattrFlags,
 };
 use rustix::io::Errno;
 
@@ -161,6 +162,17 @@ impl ExtractionTarget {
         Ok(rustix::fs::openat(&self.root, &self.unfinished, flags, PRIVATE_FILE)?.into())
     }
 
+    /// Like [`Self::begin_file`], with a file that exists on the same file system.
+    pub(super) fn take_file(&self, file: &Path) -> io::Result<()> {
+        let cwd = rustix::fs::CWD;
+        Ok(rustix::fs::renameat(
+            cwd,
+            file,
+            &self.root,
+            &self.unfinished,
+        )?)
+    }
+
     pub(super) fn name_file(&mut self, path: &VolumePath) -> io::Result<()> {
         let (dir, name) = self.trail.locate(&self.root, path)?;
         let from = &self.unfinished;
@@ -179,6 +191,30 @@ impl ExtractionTarget {
 
     pub(super) fn discard_file(&self) {
         let _may_not_exist = rustix::fs::unlinkat(&self.root, &self.unfinished, AtFlags::empty());
+    }
+
+    pub(super) fn sync(&self) -> io::Result<()> {
+        Ok(rustix::fs::syncfs(&self.root)?)
+    }
+
+    pub(super) fn read_type(&mut self, path: &VolumePath) -> io::Result<FileType> {
+        let (dir, name) = self.trail.locate(&self.root, path)?;
+        let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        Ok(FileType::from_raw_mode(stat.st_mode))
+    }
+
+    pub(super) fn read_symlink(&mut self, path: &VolumePath) -> io::Result<Vec<u8>> {
+        let (dir, name) = self.trail.locate(&self.root, path)?;
+        Ok(rustix::fs::readlinkat(dir, name, Vec::new())?.into_bytes())
+    }
+
+    /// Opens a file so that reads get what [`Self::sync`] has put on the disk, and not the kernel's copy.
+    pub(super) fn open_uncached(&mut self, path: &VolumePath) -> io::Result<File> {
+        let (dir, name) = self.trail.locate(&self.root, path)?;
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = rustix::fs::openat(dir, name, flags, Mode::empty())?;
+        let _only_advice = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
+        Ok(file.into())
     }
 
     /// Sets as many of the attributes as possible. [`Self::finish`] reports the others.

@@ -296,6 +296,15 @@ impl FuseMount {
         self.shared.has_unseen_lockers.load(Ordering::Relaxed)
     }
 
+    pub(super) fn id(&self) -> MountId {
+        self.id
+    }
+
+    /// Returns whether no request is in progress.
+    pub(super) fn is_idle(&self) -> bool {
+        self.shared.gate.is_empty()
+    }
+
     /// Returns the mount point.
     #[must_use]
     pub fn dir(&self) -> &Path {

@@ -41,6 +41,24 @@ pub struct DetachCommand {
 }
 command!(DetachCommand, "detach" => ());
 
+/// Commits every change of a volume. Fails if one stays, or if a file is open for writing.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FinishWritesCommand {
+    /// The volume.
+    pub volume: VolumeName,
+    /// A folder that first stops taking writes, for as long as the caller has a lock on the volume's directory.
+    pub stopped_folder: Option<PathBuf>,
+}
+command!(FinishWritesCommand, "finish-writes" => (), NO_TIMEOUT);
+
+/// Like [`DetachCommand`], but fails unless the folder has refused all writes since a [`FinishWritesCommand`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DetachStoppedCommand {
+    /// The folder.
+    pub dir: PathBuf,
+}
+command!(DetachStoppedCommand, "detach-stopped" => (), NO_TIMEOUT);
+
 /// Tells the user what a [`ChangeCellCommand`] has done.
 pub const FORMER_CELL_NOTE: &str = "This node was alone, and has joined the cell with its files. The cell's settings, \
     such as tokens, mirrors and retention, replace its own.";

@@ -121,6 +121,15 @@ impl LocalTree {
         true
     }
 
+    /// Returns the name of a file that a program may have open for writing.
+    pub(crate) fn find_written_file(&self) -> Option<String> {
+        let table = lock(&self.table);
+        let inodes = table.inodes.values();
+        let mut written = inodes.filter(|inode| inode.opens > inode.readers);
+        let known = written.find_map(|inode| inode.names.first())?;
+        Some(String::from_utf8_lossy(known.name.as_bytes()).into_owned())
+    }
+
     /// Makes an open file durable.
     ///
     /// # Errors

@@ -91,6 +91,9 @@ pub const MOTIFS: &[&str] = &[
     "write A G ?; write-and-kill A F ?; export A; write B F ?",
     "write A F ?; settle; cut-off A; write A F ?; write B F ? | delete B F; put A G ? 1; add A ? ?;
      | policy B second+history; | gc B; settle",
+    // A folder becomes plain files, although its node lacks content.
+    "keep C none; write A F large; write-local C; write C E ?; settle; | cut-off C | stop A; umount-export C;
+     write B G ? | purge B F whole; settle; leave-export C | leave-export A",
     // Open files meet syncs, kills and purges.
     "rotate A D ? committed sync; | cut-off B; rotate B D ? ? kill; | export B; settle; rotate C D ? new ?;
      | purge A D before | leave A",

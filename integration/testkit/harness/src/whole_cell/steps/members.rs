@@ -75,8 +75,13 @@ pub(super) fn leave(cell: &mut Cell, step: &Step) -> StepResult {
     let replies = cell
         .lab
         .run_on_all(&nodes, &["leave"], cell.add_link_time(PATIENCE));
+    finish_leave(cell, nodes, &replies)
+}
+
+/// Records which nodes have left, given the reply of each to `leave`, and checks that they have taken nothing along.
+pub(super) fn finish_leave(cell: &mut Cell, nodes: Vec<Node>, replies: &[Reply]) -> StepResult {
     let mut departures = 0;
-    for (node, reply) in nodes.into_iter().zip(&replies) {
+    for (node, reply) in nodes.into_iter().zip(replies) {
         // A node may go on leaving after its command, or may have given up its folder.
         let is_intact = reply.code.is_some() && cell.folder(node).exists(".cellfsignore");
         if reply.is_ok() || !is_intact {

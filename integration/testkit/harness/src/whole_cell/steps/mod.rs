@@ -16,6 +16,7 @@ mod links;
 pub mod machines;
 mod members;
 mod mirrors;
+mod moving_out;
 mod open_files;
 pub mod ordering;
 mod programs;
@@ -102,6 +103,7 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("restores", "restore", &[Running, FILE, Word(&["file", "directory"]), Word(&["first", "previous"])], restores::restore),
     kind("restores", "undo", &[Running, Word(&["a", "b"])], restores::undo_by_time),
     kind("restores", "export", &[Member], restores::export),
+    kind("restores", "umount-export", &[Running], moving_out::unmount_with_export),
     kind("purges", "purge", &[Running, PATH, Word(&["whole", "before", "at"])], purges::purge),
     kind("purges", "purge-beside-busy", &[Running, FILE, Word(&["whole", "before"])], open_files::purge_beside_busy_file),
     kind("purges", "accept", &[Running, PATH], purges::accept),
@@ -116,6 +118,7 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("members", "drain", &[Running, Member], members::drain),
     kind("members", "undrain", &[Running, Member], members::cancel_drain),
     kind("members", "leave", &[Running], members::leave),
+    kind("members", "leave-export", &[Running], moving_out::leave_with_export),
     kind("members", "leave-together", &[Running, Running], members::leave),
     kind("losses", "force-leave", &[Running], members::force_leave),
     kind("losses", "forget", &[Running, Member], members::forget),

@@ -1,6 +1,7 @@
 //! Steps that bring content back: `restore` by commit and by time, and `export`.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use super::files::{commit, create_content};
@@ -145,7 +146,30 @@ pub(super) fn export(cell: &mut Cell, step: &Step) -> StepResult {
     if reply.code.is_none() {
         return reply.accept().map(drop);
     }
-    let exported = cell.list(&target);
+    let claim = ExportClaim {
+        is_complete: reply.is_ok(),
+        has_local_paths: is_stopped,
+    };
+    check_export(cell, node, &target, &reply, claim)?;
+    reply.accept().map(drop)
+}
+
+/// What a command says about its export.
+#[derive(Clone, Copy)]
+pub(super) struct ExportClaim {
+    pub(super) is_complete: bool,
+    pub(super) has_local_paths: bool,
+}
+
+/// Checks that the directory `target` has each current version that the node knows.
+pub(super) fn check_export(
+    cell: &Cell,
+    node: Node,
+    target: &Path,
+    reply: &Reply,
+    claim: ExportClaim,
+) -> StepResult {
+    let exported = cell.list(target);
     let contents = &cell.ledger.contents;
     let known = cell
         .ledger
@@ -158,13 +182,13 @@ pub(super) fn export(cell: &mut Cell, step: &Step) -> StepResult {
         };
         let is_right = match &version.place {
             Place::Folder(path) => {
-                let is_reported = !reply.is_ok() && reply.text().contains(path);
+                let is_reported = !claim.is_complete && reply.text().contains(path);
                 exported
                     .keys()
                     .any(|name| is_below(name, path) && has_content(name))
                     || is_reported && contents.is_large(version.content)
             }
-            Place::Local if is_stopped => has_content(LOCAL_FILE),
+            Place::Local if claim.has_local_paths => has_content(LOCAL_FILE),
             _ => true,
         };
         if !is_right {
@@ -172,5 +196,5 @@ pub(super) fn export(cell: &mut Cell, step: &Step) -> StepResult {
             return violate(&kind, format!("{}. {}", describe(version), reply.text()));
         }
     }
-    reply.accept().map(drop)
+    Ok(())
 }
