@@ -91,6 +91,7 @@ mod texts;
 mod trash;
 mod trouble;
 mod two_nodes;
+mod undo;
 mod upgrade;
 mod volumes;
 mod watching;

@@ -66,6 +66,7 @@ mod status;
 mod tokens;
 mod traffic;
 mod umount;
+mod undo;
 mod version;
 mod volume_paths;
 mod volumes;
@@ -142,6 +143,8 @@ enum CliCommand {
     /// Bring back a deleted file, or an earlier version
     #[command(after_help = help::RESTORE_EXAMPLES)]
     Restore(restore::RestoreArgs),
+    /// Revert one entry of the log, and keep all later work
+    Undo(undo::UndoArgs),
     /// List files that were changed on two nodes at once
     Conflicts(conflicts::ConflictsArgs),
     /// Keep one version of such a file
@@ -218,6 +221,7 @@ impl CliCommand {
             Self::Diff(a) => history::diff(&a),
             Self::Deleted(a) => deleted::run(&a),
             Self::Restore(a) => restore::run(&a),
+            Self::Undo(a) => undo::run(&a),
             Self::Conflicts(a) => conflicts::list(&a),
             Self::Resolve(a) => conflicts::resolve(&a),
             Self::Space(a) => space::run(&a),

@@ -306,7 +306,13 @@ fn adoption_examples_run() {
 fn history_examples_run() {
     assert_contains_all(
         &run_guide_page("guide/history.md"),
-        &["+oops\n", "\nMonday: dentist\n", "To bring back plan.txt"],
+        &[
+            "with 3 changes",
+            "\na pinch of salt\n",
+            "+oops\n",
+            "\nMonday: dentist\n",
+            "To bring back plan.txt",
+        ],
     );
 }
 

@@ -23,6 +23,7 @@ const GROUPS: [(&str, &[&str]); 3] = [
             "diff",
             "deleted",
             "restore",
+            "undo",
             "conflicts",
             "resolve",
             "space",

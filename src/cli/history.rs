@@ -1,7 +1,7 @@
 //! The commands `log` and `diff`.
 
 use std::fs;
-use std::io;
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -9,10 +9,13 @@ use cellfs_base::commit_time::CLOCK_WARNING_PREFIX;
 use cellfs_base::git_program::install_hint;
 use cellfs_base::{calendar, clock};
 use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_services::events::commands::DescribeCommitsCommand;
 use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::history::commands::{DiffCommand, LogCommand};
+use cellfs_services::history::commands::{DiffCommand, EntriesCommand, HistoryScope, LogCommand};
+use cellfs_services::history::entries::reports::{
+    HistoryEntry, HistoryEntryKind, HistoryEntryPage,
+};
 use cellfs_services::history::reports::{ChangeReport, LogEntry};
 use clap::Args;
 
@@ -26,6 +29,7 @@ use super::volume_paths::{resolve_path, select_volume};
 
 /// So many descriptions fit one answer, even with the longest paths.
 const DESCRIBED_AT_ONCE: usize = 25;
+const EMPTY_LOG: &str = "Nothing has been written yet.";
 
 #[derive(Debug, Args)]
 pub(super) struct LogArgs {
@@ -35,6 +39,9 @@ pub(super) struct LogArgs {
     /// Maximum number of entries
     #[arg(short = 'n', long, value_name = "N", default_value_t = 50)]
     limit: u32,
+    /// Show a burst of changes as one entry, as `cellfs undo` takes it [default on a terminal, without --json]
+    #[arg(long)]
+    entries: bool,
     #[command(flatten)]
     volume: VolumeArgs,
     #[command(flatten)]
@@ -54,6 +61,31 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
         what.path = Some(of.path);
     }
 
+    if args.entries || !args.show.json && io::stdout().is_terminal() {
+        let command = EntriesCommand {
+            scope: HistoryScope {
+                volume: what.volume.clone(),
+                below: what.path.clone().unwrap_or_default(),
+                ..HistoryScope::default()
+            },
+            skip: 0,
+            limit: args.limit,
+        };
+        match client.call(&command) {
+            Ok(Some(page)) => return print_entries(&page, &args.show),
+            Ok(None) if args.entries => {
+                let what = "the log of a file has its versions, and no entries";
+                return Err(
+                    CommandError::usage(what).hint("name a directory, or leave out --entries")
+                );
+            }
+            Ok(None) => {}
+            // A node of an earlier release lists only single commits.
+            Err(failure) if failure.code == CommandExitCode::Usage && !args.entries => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+
     let mut entries = client.call(&what)?;
     if args.show.json {
         return print_json_list("log", &entries);
@@ -67,14 +99,37 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
         table = table.optional("PATH", |row| row.path.as_ref());
     }
 
-    let describe = |entry: &LogEntry| match (entry.expired, entry.purged) {
-        (true, _) => format!("{} (older than the retention policy)", entry.summary),
-        (_, true) => format!("{} (purged)", entry.summary),
-        _ => entry.summary.clone(),
-    };
-    table
-        .column("WHAT", describe)
-        .print_or("Nothing has been written yet.")
+    table.column("WHAT", LogEntry::describe).print_or(EMPTY_LOG)
+}
+
+/// Says in one line what an entry has changed, and what has made it.
+pub(super) fn describe_entry(entry: &HistoryEntry) -> String {
+    match (entry.kind, &entry.subject) {
+        (HistoryEntryKind::Adoption, _) => format!("adoption: {}", entry.summary),
+        (HistoryEntryKind::Push, Some(subject)) => format!("push \"{subject}\": {}", entry.summary),
+        (HistoryEntryKind::Restore, _) => format!("restore: {}", entry.summary),
+        (_, Some(subject)) => format!("{subject}: {}", entry.summary),
+        (_, None) => entry.summary.clone(),
+    }
+}
+
+fn print_entries(page: &HistoryEntryPage, show: &OutputArgs) -> CommandResult<()> {
+    let entries = &page.entries;
+    if page.is_shortened {
+        let count = entries.len();
+        print_note(format!(
+            "Note: only the latest {count} entries fit one answer. The log of a directory reaches further back."
+        ));
+    }
+    if show.json {
+        return print_json_list("entries", entries);
+    }
+    TextTable::new(entries)
+        .column("ENTRY", |row| short_id(&row.id))
+        .column("TIME", |row| format_time(row.time))
+        .column("AUTHOR", |row| &row.author)
+        .column("WHAT", describe_entry)
+        .print_or(EMPTY_LOG)
 }
 
 /// Replaces the subjects of a directory's commits with verbs and paths. An older node leaves the subjects.

@@ -4,12 +4,14 @@ pub mod commands;
 mod conflicts;
 mod deleted;
 mod diff;
+pub mod entries;
 mod keep_both;
 pub mod reports;
 pub(crate) mod restore;
 mod stores;
 #[cfg(test)]
 mod tests;
+mod undo;
 mod unprotected;
 mod volume_log;
 

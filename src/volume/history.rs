@@ -16,3 +16,7 @@ pub(crate) mod threshold;
 pub mod view;
 pub(crate) mod warnings;
 pub(crate) mod writer;
+
+/// Begins the message of an undo. Such a commit has a content commit even if git sees no change, because only the message
+/// tells it from the writes around it.
+pub const UNDO_SUBJECT: &str = "undo ";

@@ -1,5 +1,5 @@
-//! Declares and serves `cellfs log`, `conflicts`, `resolve`, `merges`, `diff`, `deleted` and
-//! `restore`.
+//! Declares and serves `cellfs log`, `conflicts`, `resolve`, `merges`, `diff`, `deleted`,
+//! `restore` and `undo`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
 use super::HistoryService;
+use super::entries::reports::{HistoryEntry, HistoryEntryPage, UndoReport};
 use super::reports::{
     ChangeReport, ConflictCheckout, ConflictPage, DeletedFiles, DiffCheckout, LogEntry,
     MergesResponse, RestorePreview,
@@ -39,6 +40,56 @@ impl LogCommand {
         50
     }
 }
+
+/// The part of a volume's history that a request is about, and who is asking.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HistoryScope {
+    /// The volume. Defaults to the node's volume.
+    pub volume: Option<VolumeName>,
+    /// Only changes at or below this path count.
+    pub below: VolumePath,
+    /// Leaves out the messages of commits, which can name any file. The caller has checked that the token covers the path.
+    pub is_for_token: bool,
+    /// Leaves out the files that clones do not get.
+    pub hides_ignored: bool,
+}
+
+/// Lists the entries of a directory's history, newest first. The answer for a file is null.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntriesCommand {
+    /// The directory.
+    pub scope: HistoryScope,
+    /// The number of entries to skip.
+    pub skip: u32,
+    /// The maximum number of entries.
+    pub limit: u32,
+}
+command!(EntriesCommand, "entries" => Option<HistoryEntryPage>, NO_TIMEOUT, ENDS_WITH_CLIENT);
+
+/// Describes one entry with as many of its changes as fit an answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryCommand {
+    /// The directory.
+    pub scope: HistoryScope,
+    /// The start of the entry's id.
+    pub entry: String,
+}
+command!(EntryCommand, "entry" => HistoryEntry, NO_TIMEOUT, ENDS_WITH_CLIENT);
+
+/// Reverts one entry of the history, or shows what that would do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndoCommand {
+    /// The volume. Defaults to the node's volume.
+    pub volume: Option<VolumeName>,
+    /// The start of the entry's id. Defaults to the latest entry.
+    pub entry: Option<String>,
+    /// Changes nothing.
+    pub is_preview: bool,
+    /// The [`UndoReport::seen`] of the preview. If the undo would now do something else, the answer is a new preview.
+    pub seen: Option<String>,
+}
+command!(UndoCommand, "undo" => UndoReport, NO_TIMEOUT, ENDS_WITH_CLIENT);
 
 /// Requests a page of the conflict list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -187,6 +238,12 @@ impl HistoryService {
         table.add_blocking(self, |this, command| this.merges(&command));
         table.add_blocking(self, |this, command| this.diff(&command));
         table.add_blocking(self, Self::list_deleted);
+        table.add_blocking(self, |this, command| this.list_entries(&command));
+        table.add_blocking(self, |this, command| this.show_entry(&command));
+        table.add_blocking(self, |this, command| {
+            this.members.refuse_if_read_only()?;
+            this.undo(command)
+        });
         table.add_blocking(self, |this, FixRevisionCommand { volume, at }| {
             let volume = this.volumes.require_received(volume)?;
             Ok(this.volumes.history(&volume).fix_relative_time(&at)?)

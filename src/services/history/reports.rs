@@ -42,6 +42,18 @@ pub struct LogEntry {
     pub purged: bool,
 }
 
+impl LogEntry {
+    /// Returns the summary, and says if the version is gone.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        match (self.expired, self.purged) {
+            (true, _) => format!("{} (older than the retention policy)", self.summary),
+            (_, true) => format!("{} (purged)", self.summary),
+            _ => self.summary.clone(),
+        }
+    }
+}
+
 /// The answer of `cellfs deleted`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedFiles {

@@ -161,7 +161,7 @@ fn refuse_local_obstacle(
     Ok(())
 }
 
-fn find_loss(volume: &Volume, kind: FileKind, blob: Oid) -> Option<SkipReason> {
+pub(super) fn find_loss(volume: &Volume, kind: FileKind, blob: Oid) -> Option<SkipReason> {
     if !kind.has_bytes() {
         None
     } else if volume.remover().check_not_purged(kind, blob).is_err() {

@@ -334,9 +334,12 @@ pub fn prepare_commit(
 
     let mut next = PreparedCommit::checkpoint(base, request.stamp, request.births);
     next.apply(context, base, stage, request.changes)?;
+    let needs_message = request.message.starts_with(super::UNDO_SUBJECT);
     match base.heads.as_slice() {
         // Only records changed, so reuse the content commit.
-        [only] if next.tree == base.tree && only.content.is_some() => next.content = only.content,
+        [only] if next.tree == base.tree && only.content.is_some() && !needs_message => {
+            next.content = only.content;
+        }
         _ => {
             let parents = Vec::from_iter(BTreeSet::from_iter(base.contents()));
             next.write_content(context, stage, parents, request.message, request.changes)?;

@@ -1,0 +1,308 @@
+//! Checks that the reversals of an undo fit together, and fit what stays.
+//!
+//! A blocked reversal leaves its file where it is, which can block others, so the caller repeats the check until it finds
+//! nothing. Threads: any that may block, or the volume's.
+
+use std::collections::{HashMap, HashSet};
+
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_model::merge::visible;
+use cellfs_volume::history::view::View;
+use cellfs_volume::{Volume, VolumeResult};
+
+use super::plan::{FileReversal, GIT_IGNORE_FILE};
+use super::present::PresentFiles;
+use super::reversal::hides_as_much;
+use crate::history::entries::HiddenPaths;
+use crate::history::entries::changes::{AppearanceReader, FileAppearance, NameInDirectory};
+use crate::history::entries::reports::UndoObstacle;
+use crate::history::reports::SkipReason;
+
+/// The tree as the active reversals would leave it.
+struct PlannedTree<'a> {
+    vacated: HashSet<&'a NameInDirectory>,
+    /// The first target at each place.
+    targets: HashMap<&'a NameInDirectory, &'a FileAppearance>,
+    /// The new places of the directories that move or return.
+    directories: HashMap<FileId, &'a NameInDirectory>,
+    receiving: HashSet<FileId>,
+    /// The directories above each directory, from itself up to the root.
+    ancestries: HashMap<FileId, Option<(Vec<FileId>, VolumePath)>>,
+}
+
+impl<'a> PlannedTree<'a> {
+    fn new(reversals: &'a [FileReversal]) -> Self {
+        let active = reversals.iter().filter(|reversal| reversal.is_active());
+        let arrivals = active.clone().filter_map(FileReversal::arrival);
+        let departures = active.clone().filter_map(FileReversal::departure);
+        let targets = active.rev().filter_map(|reversal| reversal.target.as_ref());
+        let directories = arrivals.clone().filter(|file| file.is_dir());
+        Self {
+            vacated: departures.map(|file| &file.place).collect(),
+            targets: targets.map(|file| (&file.place, file)).collect(),
+            directories: directories.map(|dir| (dir.record, &dir.place)).collect(),
+            receiving: arrivals.map(|file| file.place.dir).collect(),
+            ancestries: HashMap::new(),
+        }
+    }
+
+    /// Returns the ancestry and the path of a directory, unless it would be missing, or inside itself.
+    fn locate(
+        &mut self,
+        present: &mut PresentFiles<'_>,
+        dir: FileId,
+    ) -> VolumeResult<Option<&(Vec<FileId>, VolumePath)>> {
+        if !self.ancestries.contains_key(&dir) {
+            let mut ids = vec![dir];
+            let mut names = Vec::new();
+            let mut at = dir;
+            while at != FileId::ROOT {
+                let place = match self.directories.get(&at) {
+                    Some(place) => Some((*place).clone()),
+                    None => present.place_of(at)?,
+                };
+                let Some(place) = place.filter(|place| !ids.contains(&place.dir)) else {
+                    break;
+                };
+                at = place.dir;
+                ids.push(at);
+                names.push(place.name);
+            }
+            names.reverse();
+            let found = (at == FileId::ROOT).then(|| (ids, VolumePath::from_names(&names)));
+            self.ancestries.insert(dir, found);
+        }
+        Ok(self.ancestries[&dir].as_ref())
+    }
+}
+
+/// See the module documentation.
+pub(super) struct LayoutChecker<'a> {
+    /// The state before the entry.
+    past: AppearanceReader<'a>,
+    /// The topmost local paths.
+    local_paths: &'a HashSet<VolumePath>,
+    /// What clones lacked before the entry, and what they lack now. It is read when needed.
+    hidden: Option<[HiddenPaths; 2]>,
+    /// For the present round, whether the ignore files above a directory of the past still apply in a directory.
+    keeps_rules: HashMap<[FileId; 2], bool>,
+}
+
+impl<'a> LayoutChecker<'a> {
+    pub(super) fn new(
+        volume: &'a Volume,
+        before: &'a View,
+        local_paths: &'a HashSet<VolumePath>,
+    ) -> Self {
+        Self {
+            past: AppearanceReader::new(volume, before),
+            local_paths,
+            hidden: None,
+            keeps_rules: HashMap::new(),
+        }
+    }
+
+    /// Blocks the reversals that do not fit, and returns whether there were any. Otherwise each target gets its path.
+    pub(super) fn block_misfits(
+        &mut self,
+        present: &mut PresentFiles<'_>,
+        reversals: &mut [FileReversal],
+    ) -> VolumeResult<bool> {
+        self.keeps_rules.clear();
+        let mut tree = PlannedTree::new(reversals);
+        let mut paths = Vec::new();
+        let mut blocked = Vec::new();
+        // The verdict on a file holds only if its directories go where they are planned.
+        for checks_directories in [true, false] {
+            for (position, reversal) in reversals.iter().enumerate() {
+                if !reversal.is_active() || reversal.is_dir() != checks_directories {
+                    continue;
+                }
+                let verdict = match &reversal.target {
+                    Some(target) => self.check_target(present, &mut tree, reversal, target)?,
+                    None => self.check_removal(present, &tree, reversal)?,
+                };
+                match verdict {
+                    Ok(path) => paths.push((position, path)),
+                    Err(obstacle) => blocked.push((position, obstacle)),
+                }
+            }
+            if !blocked.is_empty() {
+                break;
+            }
+        }
+
+        for (position, obstacle) in &blocked {
+            reversals[*position].block(*obstacle);
+        }
+        for (position, path) in paths {
+            if let Some(target) = &mut reversals[position].target {
+                target.path = path;
+            }
+        }
+        Ok(!blocked.is_empty())
+    }
+
+    fn is_local(&self, path: &VolumePath) -> bool {
+        let names = path.names();
+        let is_listed = |depth| {
+            self.local_paths
+                .contains(&VolumePath::from_names(&names[..depth]))
+        };
+        !self.local_paths.is_empty() && (1..=names.len()).any(is_listed)
+    }
+
+    fn check_removal(
+        &self,
+        present: &mut PresentFiles<'_>,
+        tree: &PlannedTree<'_>,
+        reversal: &FileReversal,
+    ) -> VolumeResult<Result<VolumePath, UndoObstacle>> {
+        let Some(now) = &reversal.now else {
+            return Ok(Ok(VolumePath::default()));
+        };
+        if self.is_local(&now.path) {
+            return Ok(Err(UndoObstacle::Content(SkipReason::Local)));
+        }
+        if now.is_dir() {
+            let dir = now.record;
+            let children = present.reader.at.list(&present.directory_ids(dir)?)?;
+            let mut names = children.into_iter().map(|child| child.name);
+            if tree.receiving.contains(&dir)
+                || names.any(|name| !tree.vacated.contains(&NameInDirectory { dir, name }))
+                || self
+                    .local_paths
+                    .iter()
+                    .any(|local| local.starts_with(&now.path))
+                || present.is_being_written(&now.path)
+            {
+                return Ok(Err(UndoObstacle::NotEmpty));
+            }
+        }
+        Ok(Ok(now.path.clone()))
+    }
+
+    fn check_target(
+        &mut self,
+        present: &mut PresentFiles<'_>,
+        tree: &mut PlannedTree<'_>,
+        reversal: &FileReversal,
+        target: &FileAppearance,
+    ) -> VolumeResult<Result<VolumePath, UndoObstacle>> {
+        let Some((_, dir)) = tree.locate(present, target.place.dir)? else {
+            return Ok(Err(UndoObstacle::NoDirectory));
+        };
+        let path = dir.join(&target.place.name);
+        let now = reversal.now.as_ref();
+        if self.is_local(&path) || now.is_some_and(|now| self.is_local(&now.path)) {
+            return Ok(Err(UndoObstacle::Content(SkipReason::Local)));
+        }
+
+        if reversal.arrival().is_some() {
+            let is_first = std::ptr::eq(tree.targets[&target.place], target);
+            let is_free = tree.vacated.contains(&target.place)
+                || present.find_at(&target.place)?.is_none() && !present.is_being_written(&path);
+            if !is_first || !is_free {
+                return Ok(Err(UndoObstacle::NameTaken));
+            }
+        }
+        let shows_something = reversal
+            .arrival()
+            .or_else(|| reversal.new_content())
+            .is_some();
+        if shows_something && self.would_expose(present, tree, reversal, target, &path)? {
+            return Ok(Err(UndoObstacle::Content(SkipReason::Unprotected)));
+        }
+        Ok(Ok(path))
+    }
+
+    /// Returns whether clones would get at `path` what they lacked before the entry.
+    fn would_expose(
+        &mut self,
+        present: &mut PresentFiles<'_>,
+        tree: &mut PlannedTree<'_>,
+        reversal: &FileReversal,
+        target: &FileAppearance,
+        path: &VolumePath,
+    ) -> VolumeResult<bool> {
+        let Some(original) = &reversal.original else {
+            return Ok(false);
+        };
+        let key = [original.place.dir, target.place.dir];
+        if !self.keeps_rules.contains_key(&key) {
+            let verdict = self.keeps_ignore_files(present, tree, original, target.place.dir)?;
+            self.keeps_rules.insert(key, verdict);
+        }
+        if self.keeps_rules[&key] {
+            return Ok(false);
+        }
+        // A directory that moves takes files along that have no reversals, and nobody has looked at those.
+        if target.is_dir() {
+            return Ok(reversal.now.is_some());
+        }
+
+        let [past, now] = match &mut self.hidden {
+            Some(hidden) => hidden,
+            unread => {
+                let export = present.volume.export();
+                let view = present.reader.view;
+                let heads = self.past.view.heads.iter();
+                let contents = Vec::from_iter(heads.filter_map(|head| head.content));
+                let filters = [
+                    export.past_filter(view, &contents)?,
+                    export.clone_filter(view, &[])?,
+                ];
+                unread.insert(filters.map(HiddenPaths::new))
+            }
+        };
+        let is_directory = false;
+        Ok(past.hides(&original.path, is_directory)? && !now.hides(path, is_directory)?)
+    }
+
+    /// Returns whether each `.gitignore` that was above a file will be above the directory `dir`, with all its patterns.
+    fn keeps_ignore_files(
+        &mut self,
+        present: &mut PresentFiles<'_>,
+        tree: &mut PlannedTree<'_>,
+        original: &FileAppearance,
+        dir: FileId,
+    ) -> VolumeResult<bool> {
+        let located = tree.locate(present, dir)?;
+        let above = located.map(|(ids, _)| ids.clone()).unwrap_or_default();
+        let Ok(name) = EntryName::new(GIT_IGNORE_FILE) else {
+            return Ok(true);
+        };
+        let at = self.past.at;
+        let mut dirs = vec![FileId::ROOT];
+        for step in original.path.names() {
+            let old = visible::lookup(at.src, at.state, &dirs, &name)?;
+            if let Some(old) = old.filter(|old| old.dirs.is_empty()) {
+                let old = self.past.read(&old)?;
+                let place = present.resolve_place(&old.place)?;
+                let staying = present
+                    .find_at(&place)?
+                    .filter(|_| !tree.vacated.contains(&place));
+                let staying = staying
+                    .map(|entry| present.reader.read(&entry))
+                    .transpose()?;
+                let hides_enough = |new: &FileAppearance| {
+                    let texts = present
+                        .read_text(new)
+                        .ok()
+                        .zip(present.read_text(&old).ok());
+                    new.content == old.content
+                        || texts.is_some_and(|(new, old)| hides_as_much(&new, &old))
+                };
+                let new = tree.targets.get(&place).copied().or(staying.as_ref());
+                if !above.contains(&place.dir) || !new.is_some_and(hides_enough) {
+                    return Ok(false);
+                }
+            }
+            let inner = visible::lookup(at.src, at.state, &dirs, &step)?;
+            dirs = inner.map(|inner| inner.dirs).unwrap_or_default();
+        }
+        Ok(true)
+    }
+}
