@@ -64,6 +64,16 @@ fn disk_space_shows_in_a_browser() {
     run_script(&lab, &[&lab.first("laptop")], "space.test.js");
 }
 
+#[needs::fuse]
+#[needs::programs("chromium", "node", "cellfs-playwright")]
+#[test]
+fn entries_are_undone_in_a_browser() {
+    let lab = TestCluster::new();
+    let laptop = lab.first("laptop");
+    let desktop = lab.node("desktop").join(&laptop.invite(1)).start();
+    run_script(&lab, &[&laptop, &desktop], "undo.test.js");
+}
+
 fn run_script(lab: &TestCluster, nodes: &[&RunningNode], name: &str) {
     let describe = |node: &&RunningNode| {
         let paths = serde_json::json!({ "state": node.state(), "dir": node.dir() });

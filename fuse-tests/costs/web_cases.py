@@ -61,6 +61,40 @@ def compare_versions(old, new):
     return action
 
 
+def find_link(browser, page, start):
+    """Returns the first address on a page that begins with `start`."""
+    found = re.search(f'(?:href|action)="({re.escape(start)}[^"]+)"', browser.get(page).expect(200).body.decode())
+    return found[1].replace("&amp;", "&")
+
+
+def undo_below_later_edits(build, count):
+    """Each file needs a merge of three of its versions."""
+
+    def action(first, second):
+        first.write_all({f"text{n}": build(0) for n in range(count)})
+        first.commit("all")
+        second.write_all({f"text{n}": build(1) for n in range(count)})
+        second.commit("all")
+        browser = Browser(first)
+        question = find_link(browser, "history", "undo?")
+        first.write_all({f"text{n}": build(2) for n in range(count)})
+        browser.abandon(question, 30)
+        browser.get(question).expect(200, "text0")
+        browser.abandon(question.replace("undo?", "change?"), 30)
+
+    return action
+
+
+def undo_many_files(node):
+    node.request("POST", BATCH, batch(write_change(f"wide/{n:0200}") for n in range(5000))).expect(200)
+    browser = Browser(node)
+    question = find_link(browser, "history", "undo?")
+    browser.abandon(question, 200)
+    browser.abandon(question.replace("undo?", "change?"), 200)
+    browser.post(find_link(browser, question, "undo?"), "").expect(303)
+    assert not (node.folder / "wide").exists()
+
+
 def compare_conflicts(first, second):
     first.write("text", b"base\n")
     first.commit("all")
@@ -177,6 +211,17 @@ CASES = [
     Case("difference_of_spaced_changes", compare_versions(lambda: spaced_changes(b"x"), lambda: spaced_changes(b"y"))),
     Case("difference_of_empty_lines", compare_versions(lambda: b"\n" * 4 * MIB, lambda: b"\n\na\n" * MIB)),
     Case("difference_of_conflicts", compare_conflicts, nodes=2),
+    Case(
+        "undo_of_shuffled_lines",
+        undo_below_later_edits(lambda version: shuffled_lines(version, 4096, 200 * KIB), 3),
+        nodes=2,
+    ),
+    Case(
+        "undo_of_many_merges",
+        undo_below_later_edits(lambda version: b"%d\n%s%d\n" % (version > 0, b"line\n" * 100 * KIB, version > 1), 30),
+        nodes=2,
+    ),
+    Case("undo_of_many_files", undo_many_files),
     Case("preview_of_markup", preview("a.txt", lambda: b'"' * 4 * MIB, count=300)),
     Case("preview_of_utf16", preview("a.txt", lambda: b"\xff\xfe" + b"\x00\xd8" * (2 * MIB - 1))),
     Case("preview_of_a_large_text", preview("a.txt", lambda: b"<" * 16 * MIB)),

@@ -1,11 +1,14 @@
 //! The view History: the timeline of a volume, a directory or a file.
 //!
-//! Invariant: `cellfs log` gives the versions, and the event service tells what each has changed. A
-//! token sees no entry and no path that its event stream would have left out.
+//! A directory has [`entries`]. For a file, `cellfs log` gives the versions, and the event service tells what each has changed.
+//!
+//! Invariant: a token sees no entry and no path that its event stream would have left out.
 
 pub(super) mod change;
 pub(super) mod deleted;
+mod entries;
 pub(super) mod restore;
+pub(super) mod undo;
 
 use std::str::FromStr;
 
@@ -14,6 +17,7 @@ use cellfs_services::blocking::Blocking;
 use cellfs_services::events::reports::ChangedPath;
 use cellfs_services::events::versions::VersionChanges;
 use cellfs_services::history::commands::LogCommand;
+use cellfs_services::history::entries::reports::FileChangeKind;
 use cellfs_services::history::reports::LogEntry;
 use maud::{Markup, html};
 
@@ -67,21 +71,69 @@ fn heading(place: &VolumePlace<'_>, current: &'static str) -> PageResult<Markup>
     })
 }
 
-fn change_badge(path: &ChangedPath) -> Markup {
+/// A page of a timeline.
+#[derive(Default)]
+struct TimelineRows {
+    rows: Vec<Markup>,
+    /// The value of `skip` for the next page, if there is one.
+    next: Option<u16>,
+}
+
+fn change_kind(path: &ChangedPath) -> FileChangeKind {
     match &*path.change {
-        "created" => badge("green", "Added"),
-        "deleted" => badge("red", "Deleted"),
-        "modified" => badge("blue", "Edited"),
-        _ => badge("gray", "Attributes"),
+        "created" => FileChangeKind::Created,
+        "deleted" => FileChangeKind::Deleted,
+        "modified" => FileChangeKind::Edited,
+        _ => FileChangeKind::Attributes,
+    }
+}
+
+fn change_badge(kind: FileChangeKind) -> Markup {
+    match kind {
+        FileChangeKind::Created => badge("green", "Added"),
+        FileChangeKind::Deleted => badge("red", "Deleted"),
+        FileChangeKind::Edited | FileChangeKind::Merged => badge("blue", "Edited"),
+        FileChangeKind::Renamed => badge("gray", "Moved"),
+        FileChangeKind::Attributes => badge("gray", "Attributes"),
     }
 }
 
 pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
+    let skip = place.request.parsed("skip", "skip", u16::from_str)?;
+    let skip = skip.unwrap_or(0).min(VERSIONS_MAX);
+    let TimelineRows { rows, next } = match entries::list_rows(place, skip).await {
+        Ok(Some(rows)) => rows,
+        Ok(None) => list_versions(place, skip).await?,
+        // The error would tell a token whether a hidden file exists.
+        Err(_) if !place.request.is_owner() => TimelineRows::default(),
+        Err(error) => return Err(error),
+    };
+
+    let body = html! {
+        (heading(place, "history")?)
+        section #timeline.card.flush data-live aria-label="Timeline" {
+            @if rows.is_empty() {
+                (empty_state(PageIcon::Clock, "There are no changes to show."))
+            } @else {
+                ol.timeline { @for row in &rows { (row) } }
+            }
+            @if next.is_some() || skip > 0 {
+                footer {
+                    @if skip > 0 { a href=(place.link("history")) { "Latest changes" } }
+                    @if let Some(next @ ..=VERSIONS_MAX) = next {
+                        a.button.small href=(place.link("history").with("skip", next.to_string())) { "Older changes" }
+                    } @else if next.is_some() {
+                        span.muted { "To see more, open the history of a folder or a file, or go back in time." }
+                    }
+                }
+            }
+        }
+    };
+    Ok(PageView::new(MainTab::History, "History", body))
+}
+
+async fn list_versions(place: &VolumePlace<'_>, skip: u16) -> PageResult<TimelineRows> {
     let request = place.request;
-    let skip = request
-        .parsed("skip", "skip", u16::from_str)?
-        .unwrap_or(0)
-        .min(VERSIONS_MAX);
     let end = skip + PAGE_VERSIONS;
     let log = request.run(LogCommand {
         volume: Some(place.volume.clone()),
@@ -106,31 +158,13 @@ pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
         .zip(describe_versions(place, versions).await?)
         .collect();
     entries.retain(|(_, changes)| changes.is_some() || request.is_owner());
-    let body = html! {
-        (heading(place, "history")?)
-        section #timeline.card.flush data-live aria-label="Timeline" {
-            @if entries.is_empty() {
-                (empty_state(PageIcon::Clock, "There are no changes to show."))
-            } @else {
-                ol.timeline {
-                    @for (entry, changes) in &entries {
-                        (timeline_entry(&place.with_path(path_then(entry)), entry, changes.as_ref()))
-                    }
-                }
-            }
-            @if has_more || skip > 0 {
-                footer {
-                    @if skip > 0 { a href=(place.link("history")) { "Latest changes" } }
-                    @if has_more && end <= VERSIONS_MAX {
-                        a.button.small href=(place.link("history").with("skip", end.to_string())) { "Older changes" }
-                    } @else if has_more {
-                        span.muted { "To see more, open the history of a folder or a file, or go back in time." }
-                    }
-                }
-            }
-        }
-    };
-    Ok(PageView::new(MainTab::History, "History", body))
+    let rows = entries.iter().map(|(entry, changes)| {
+        timeline_entry(&place.with_path(path_then(entry)), entry, changes.as_ref())
+    });
+    Ok(TimelineRows {
+        rows: rows.collect(),
+        next: has_more.then_some(end),
+    })
 }
 
 fn timeline_entry(
@@ -152,7 +186,7 @@ fn timeline_entry(
             div.when { (time(entry.time)) span.muted { (name(changes.map_or(&entry.author, |changes| &changes.author))) } }
             ul.paths {
                 @for path in paths.iter().take(NAMED_PATHS_MAX) {
-                    li { (change_badge(path)) a href=(place.with_path(path.path.clone()).link("history")) { (name(path.path.as_bytes())) } }
+                    li { (change_badge(change_kind(path))) a href=(place.with_path(path.path.clone()).link("history")) { (name(path.path.as_bytes())) } }
                 }
                 @if let more @ 1.. = paths.len().saturating_sub(NAMED_PATHS_MAX) {
                     li.muted { "and " @if changes.is_some_and(|changes| changes.is_truncated) { "over " } (more) " more" }

@@ -13,7 +13,7 @@ use super::error::{PageError, PageResult};
 use super::files::{
     archive, editor, edits, markdown, selection, share, streams, thumbnail, upload,
 };
-use super::history::{change, deleted, restore};
+use super::history::{change, deleted, restore, undo};
 use super::layout::{self, ActionOutcome, PageView};
 use super::request::{FORM_BYTES_MAX, PageRequest, read_form};
 use super::{conflicts, files, history, overview, sign_in, space};
@@ -150,6 +150,7 @@ async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
     }
     match page {
         "space" => space::show(request).await,
+        "undo" => undo::ask(&request.place()?).await,
         "cell" => machines::show(request).await,
         "admit" => machines::ask_admit(request).await,
         "share" => share::ask(&request.place()?).await,
@@ -180,6 +181,7 @@ async fn act(request: &PageRequest, page: &str) -> PageResult<ActionOutcome> {
         _ => require_owner(request)?,
     }
     match page {
+        "undo" => undo::apply(&request.place()?).await,
         "invite" => machines::invite(request).await,
         "share" => share::create(&request.place()?).await,
         "phone" => phone::issue_link(request).await,

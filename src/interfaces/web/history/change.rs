@@ -1,11 +1,15 @@
-//! The page of one version: how each of its files differs from the version before.
+//! The page of one version or one entry: how each of its files differs from the state before.
 
 use cellfs_base::readable::format_count;
-use cellfs_services::events::reports::ChangedPath;
+use cellfs_services::history::commands::EntryCommand;
+use cellfs_services::history::entries::reports::{
+    FileChangeKind, FileChangeReport, HistoryEntry, HistoryEntryKind,
+};
 use hyper::StatusCode;
 use maud::{Markup, html};
 
-use super::{change_badge, describe_versions};
+use super::entries::{render_origin, render_paths, render_undo_button, scope_of};
+use super::{change_badge, change_kind, describe_versions};
 use crate::web::error::{PageError, PageResult};
 use crate::web::files::preview::ShownContent;
 use crate::web::layout::{MainTab, PageView};
@@ -16,44 +20,78 @@ use crate::web::widgets::{name, time};
 const COMPARED_MAX: usize = 20;
 const LISTED_MAX: usize = 500;
 
-pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
-    let id = place.request.required("id")?;
+/// Describes a single version in the form of an entry.
+async fn describe_version(place: &VolumePlace<'_>, id: String) -> PageResult<HistoryEntry> {
     let described = describe_versions(place, vec![(id.clone(), place.path.clone())]).await?;
-    let changes = described.into_iter().next().flatten().ok_or_else(|| {
+    let version = described.into_iter().next().flatten().ok_or_else(|| {
         PageError::new(
             StatusCode::NOT_FOUND,
             "that version is unknown, or has changed nothing here",
         )
     })?;
-    let (compared, rest) = changes
-        .paths
-        .split_at(changes.paths.len().min(COMPARED_MAX));
+    let changes = version.paths.iter().map(|path| FileChangeReport {
+        path: path.path.clone(),
+        change: change_kind(path),
+        from: None,
+        former_path: None,
+        directory: path.kind == "directory",
+    });
+    Ok(HistoryEntry {
+        id,
+        time: version.time.try_into().unwrap_or(i64::MAX),
+        changes: changes.collect(),
+        author: version.author,
+        kind: HistoryEntryKind::Writes,
+        subject: None,
+        summary: String::new(),
+        more_changes: 0,
+        partial: version.is_truncated,
+        before: version.before,
+    })
+}
+
+pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
+    let request = place.request;
+    let is_entry = request.fields.has("entry");
+    let field = if is_entry { "entry" } else { "id" };
+    let id = request.required(field)?;
+    let entry = if is_entry {
+        let scope = scope_of(place);
+        request.run(EntryCommand { scope, entry: id }).await?
+    } else {
+        describe_version(place, id).await?
+    };
+
+    let changes = &entry.changes;
+    let (compared, rest) = changes.split_at(changes.len().min(COMPARED_MAX));
     let mut sections = Vec::new();
-    for path in compared {
-        let file = place.with_path(path.path.clone());
-        sections.push(compare(&file, path, changes.before.as_deref(), &id).await?);
+    for change in compared {
+        sections.push(compare(place, change, &entry).await?);
     }
 
     let body = html! {
         header.title {
             div {
                 nav.crumbs aria-label="Back" { a href=(place.link("history")) { "History" } span aria-hidden="true" { "/" } }
-                h1 { "Changes by " (name(&changes.author)) }
-                p.muted { (time(changes.time)) }
+                h1 { "Changes by " (name(&entry.author)) }
+                p.muted { (time(entry.time)) @if let Some(origin) = render_origin(&entry) { " · " (origin) } }
             }
-            a.button href=(place.parent_or_self().link("files").at(Some(&id))) { "Open the folder as it was then" }
+            div.actions {
+                a.button.small href=(place.parent_or_self().link("files").at(Some(&entry.id))) { "Open the folder as it was then" }
+                @if is_entry { (render_undo_button(place, &entry)) }
+            }
         }
         @for section in sections { (section) }
         @if !rest.is_empty() {
             section.card.stacked {
-                h2 { (format_count(rest.len() as u64, "further change", "further changes")) }
+                h2 { (format_count(rest.len() as u64 + entry.more_changes, "further change", "further changes")) }
                 ul.paths {
-                    @for path in rest.iter().take(LISTED_MAX) {
-                        @let address = place.with_path(path.path.clone()).link("change").with("id", &id);
-                        li { (change_badge(path)) a href=(address) { (name(path.path.as_bytes())) } }
+                    @for change in rest.iter().take(LISTED_MAX) {
+                        @let address = place.with_path(change.path.clone()).link("change").with(field, &entry.id);
+                        li { (change_badge(change.change)) a href=(address) { (render_paths(change)) } }
                     }
                 }
-                @if changes.is_truncated || rest.len() > LISTED_MAX { p.muted { "The list is not complete." } }
+                @if entry.partial || entry.more_changes > 0 || rest.len() > LISTED_MAX { p.muted { "The list is not complete." } }
             }
         }
     };
@@ -61,35 +99,39 @@ pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
 }
 
 async fn compare(
-    file: &VolumePlace<'_>,
-    path: &ChangedPath,
-    before: Option<&str>,
-    id: &str,
+    place: &VolumePlace<'_>,
+    change: &FileChangeReport,
+    entry: &HistoryEntry,
 ) -> PageResult<Markup> {
-    let has_content = path.kind != "directory" && path.change != "attributes";
-    let before = before.filter(|_| has_content && path.change != "created");
-    let after = Some(id).filter(|_| has_content && path.change != "deleted");
-    let mut versions = [
-        ShownContent::Text(String::new()),
-        ShownContent::Text(String::new()),
-    ];
-    for (version, at) in versions.iter_mut().zip([before, after]) {
-        if at.is_some() {
-            *version = ShownContent::load(file, at).await;
-        }
+    let file = &place.with_path(change.path.clone());
+    let former = &place.with_path(change.former_path.as_ref().unwrap_or(&change.path).clone());
+    let kind = change.change;
+    let has_content =
+        !change.directory && !matches!(kind, FileChangeKind::Attributes | FileChangeKind::Renamed);
+    let before = entry.before.as_deref();
+    let before = before.filter(|_| has_content && kind != FileChangeKind::Created);
+    let after = Some(entry.id.as_str()).filter(|_| has_content && kind != FileChangeKind::Deleted);
+
+    let mut old = ShownContent::Text(String::new());
+    let mut new = ShownContent::Text(String::new());
+    if before.is_some() {
+        old = ShownContent::load(former, before).await;
+    }
+    if after.is_some() {
+        new = ShownContent::load(file, after).await;
     }
 
-    let [old, new] = &versions;
-    let comparison = old.compare(new, file).await?;
+    let comparison = old.compare(&new, file).await?;
     Ok(html! {
         section.card.flush {
             header {
-                h2.path { (change_badge(path)) (name(path.path.as_bytes())) @if path.kind == "directory" { "/" } }
+                h2.path { (change_badge(kind)) span { (render_paths(change)) } }
                 @if before.is_some() && file.request.may_write() {
-                    a.button.small href=(file.link("restore").at(before)) { "Restore the version before" }
+                    a.button.small href=(former.link("restore").at(before)) { "Restore the version before" }
                 }
             }
             @match comparison {
+                _ if !has_content => {},
                 Some(comparison) => (comparison.to_markup(None)),
                 None => div.versions {
                     @if before.is_some() { div { h3 { "Before" } (old.to_markup()) } }
