@@ -288,6 +288,16 @@ fn exports_have_the_current_files_of_the_cell() {
     run_without_refusals("the exports", STEPS);
 }
 
+#[slow]
+#[needs::fuse]
+#[needs::namespaces]
+#[test]
+fn an_undo_takes_a_mistake_back_on_every_node() {
+    const STEPS: &str = "join n2 share; join n3 none; write n1 a/1 small; write n1 b/1 large; settle;
+        undo n2 a/1 edit; undo n3 b/1 deletion; settle; undo n1 a/1 latest; settle; undo n3 a/1 deletion";
+    run_without_refusals("the undo", STEPS);
+}
+
 fn run_without_refusals(title: &str, steps: &str) {
     let steps = CATALOG.parse(steps).expect("valid steps");
     let setup = SequenceSetup {

@@ -37,7 +37,7 @@ pub const MOTIFS: &[&str] = &[
     "policy A second+history; settle; stop A; policy B all; write B F ?; write B F small; run-only A;
      write A G small; write A G small; gc A; settle; gc B",
     "write B E small; clock A ahead; write A G small; settle; clock A right; write B F small;
-     write B F small; purge B F before | undo B D",
+     write B F small; purge B F before | restore-time B D",
     "| policy B month+history; write A F large; settle; clock B behind; delete B F | write B F small;
      settle; gc A; gc B; gc C",
     "write A F ?; write A E small; pass-month; delete A F; write A E small; pass-month; policy A month+history; gc A;
@@ -94,6 +94,10 @@ pub const MOTIFS: &[&str] = &[
     // A folder becomes plain files, although its node lacks content.
     "keep C none; write A F large; write-local C; write C E ?; settle; | cut-off C | stop A; umount-export C;
      write B G ? | purge B F whole; settle; leave-export C | leave-export A",
+    // An undo meets concurrent changes, purges and cuts, and is undone in turn.
+    "write A F small | write A F large; write B E ?; settle; | cut-off C; undo A F edit | undo A F deletion;
+     write C E ? | write C F ?; | purge B F before | policy B second+history | kill A; settle; | gc B;
+     undo B F latest; undo C E deletion | undo C E latest",
     // Open files meet syncs, kills and purges.
     "rotate A D ? committed sync; | cut-off B; rotate B D ? ? kill; | export B; settle; rotate C D ? new ?;
      | purge A D before | leave A",

@@ -144,6 +144,8 @@ pub struct Ledger {
     clock_errors: BTreeMap<Node, i64>,
     /// The index of the first version since the cell has settled with right clocks. `None` while a clock may be wrong.
     dated_from: Option<usize>,
+    /// Whether a clock has ever been wrong, so that the times of commits may be out of order.
+    pub had_wrong_clock: bool,
     pub has_lost_disk: bool,
     /// Whether the cell has had only one member since it last settled. That member was then a majority.
     had_sole_member: bool,
@@ -172,6 +174,7 @@ impl Ledger {
             recent_policies: policies,
             clock_errors: BTreeMap::new(),
             dated_from: Some(0),
+            had_wrong_clock: false,
             has_lost_disk: false,
             had_sole_member: false,
         }
@@ -296,6 +299,7 @@ impl Ledger {
         self.clock_errors.insert(node, days);
         if days != 0 {
             self.dated_from = None;
+            self.had_wrong_clock = true;
         }
     }
 

@@ -25,6 +25,7 @@ mod pushes;
 mod restores;
 mod retention;
 mod stores;
+mod undo;
 
 use std::fmt;
 
@@ -101,7 +102,8 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("retention", "pass-month", &[], retention::pass_month),
     kind("retention", "rest", &[], retention::rest),
     kind("restores", "restore", &[Running, FILE, Word(&["file", "directory"]), Word(&["first", "previous"])], restores::restore),
-    kind("restores", "undo", &[Running, Word(&["a", "b"])], restores::undo_by_time),
+    kind("restores", "restore-time", &[Running, Word(&["a", "b"])], restores::restore_by_time),
+    kind("restores", "undo", &[Running, FILE, Word(&["edit", "deletion", "latest"])], undo::undo),
     kind("restores", "export", &[Member], restores::export),
     kind("restores", "umount-export", &[Running], moving_out::unmount_with_export),
     kind("purges", "purge", &[Running, PATH, Word(&["whole", "before", "at"])], purges::purge),

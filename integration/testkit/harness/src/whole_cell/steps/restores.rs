@@ -29,7 +29,14 @@ pub(super) fn list_earlier(cell: &Cell, node: Node, file: &str) -> Vec<(String, 
         .collect()
 }
 
-fn is_owed(cell: &Cell, path: &str, content: ContentId) -> bool {
+/// Returns whether a command has failed for a rule of the cell that a step has set.
+pub(super) fn is_refused_by_right(cell: &Cell, reply: &Reply) -> bool {
+    let is_refused_with = |cause| !reply.is_ok() && reply.text().contains(cause);
+    is_refused_with("no majority of the voters")
+        || cell.may_be_protected() && is_refused_with("the volume is protected")
+}
+
+pub(super) fn is_owed(cell: &Cell, path: &str, content: ContentId) -> bool {
     let mut kept = cell.ledger.kept();
     kept.any(|version| {
         version.content == content && version.place == Place::Folder(path.to_owned())
@@ -94,9 +101,7 @@ pub(super) fn restore(cell: &mut Cell, step: &Step) -> StepResult {
             .iter()
             .any(|entry| entry.0 == revision)
     };
-    let is_refused_with = |cause| !reply.is_ok() && reply.text().contains(cause);
-    let is_refused = is_refused_with("no majority of the voters")
-        || cell.may_be_protected() && is_refused_with("the volume is protected");
+    let is_refused = is_refused_by_right(cell, &reply);
     if must_return && !is_refused && after.get(file) != Some(&content) && is_listed() {
         let evidence = format!("{file} lacks content {content}. {}", reply.text());
         return violate("restore leaves out a file that the node has", evidence);
@@ -105,7 +110,7 @@ pub(super) fn restore(cell: &mut Cell, step: &Step) -> StepResult {
 }
 
 /// Writes a new file twice, and restores its directory to the time between the writes.
-pub(super) fn undo_by_time(cell: &mut Cell, step: &Step) -> StepResult {
+pub(super) fn restore_by_time(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let directory = step.word(1);
     require(cell.ledger.clock_error(node) == 0)?;
