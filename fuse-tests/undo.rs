@@ -460,6 +460,38 @@ fn ignore_files_and_patterns_stay() {
 
 #[needs::fuse]
 #[test]
+fn hidden_content_stays_hidden_after_moves() {
+    let cell = TwoNodes::start();
+    let TwoNodes { a, b, .. } = &cell;
+    cell.change(
+        a,
+        "printf '*.key\\nprivate/\\nvault/\\n' > .gitignore; mkdir private vault used unused
+         for name in conf.key private/pw; do echo secret $name > $name; done
+         for name in private/readme notes idle used/f unused/f; do echo $name > $name; done",
+    );
+    let mistake = cell.change(
+        b,
+        "echo clean > conf.key; rm private/pw; mv notes notes.key; mv idle idle.key; mv used unused vault",
+    );
+    cell.change(
+        a,
+        "mv conf.key conf.txt; mv private public; echo secret >> notes.key; echo secret > vault/used/new",
+    );
+
+    let stays = [
+        "conf.txt unprotected",
+        "notes.key unprotected",
+        "private/pw unprotected",
+        "vault/used unprotected",
+    ];
+    undo(a, &mistake, &stays);
+    let secrets = sh(a.dir(), "grep -rl secret * | sort");
+    assert_eq!(secrets.trim(), "notes.key\nvault/used/new");
+    assert!(a.has("idle", "idle\n") && a.has("unused/f", "unused/f\n"));
+}
+
+#[needs::fuse]
+#[test]
 fn files_whose_old_content_is_gone_are_named() {
     let cell = TwoNodes::start();
     let TwoNodes { a, b, .. } = &cell;

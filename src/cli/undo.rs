@@ -4,6 +4,7 @@ use cellfs_base::readable::format_count;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::history::commands::UndoCommand;
 use cellfs_services::history::entries::reports::{FileChangeKind, UndoObstacle, UndoReport};
+use cellfs_services::history::reports::SkipReason;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
@@ -176,6 +177,10 @@ fn require_complete(report: &UndoReport) -> CommandResult<()> {
         _ => format!("everything else is undone, but {count} had to stay"),
     };
     let hint = match (first.reason, &report.entry.before) {
+        (UndoObstacle::Content(SkipReason::Unprotected), _) => {
+            "let a .gitignore name the path that the file would get, and undo the entry again"
+                .to_owned()
+        }
         (UndoObstacle::Content(reason), _) => reason.hint().to_owned(),
         (UndoObstacle::InUse, _) => "end that program, and undo the entry again".to_owned(),
         (UndoObstacle::IgnoreRules, _) => "edit or remove such a file yourself".to_owned(),

@@ -192,6 +192,9 @@ impl UndoObstacle {
             }
             Self::InUse => "a program is using it",
             Self::IgnoreRules => "undo never removes an ignore file or a pattern",
+            Self::Content(SkipReason::Unprotected) => {
+                "clones and links would get content that a .gitignore has hidden"
+            }
             Self::Content(reason) => reason.describe(),
         }
     }

@@ -16,7 +16,9 @@ use super::plan::{FileReversal, GIT_IGNORE_FILE};
 use super::present::PresentFiles;
 use super::reversal::hides_as_much;
 use crate::history::entries::HiddenPaths;
-use crate::history::entries::changes::{AppearanceReader, FileAppearance, NameInDirectory};
+use crate::history::entries::changes::{
+    AppearanceReader, FileAppearance, NameInDirectory, compare_views,
+};
 use crate::history::entries::reports::UndoObstacle;
 use crate::history::reports::SkipReason;
 
@@ -28,6 +30,8 @@ struct PlannedTree<'a> {
     /// The new places of the directories that move or return.
     directories: HashMap<FileId, &'a NameInDirectory>,
     receiving: HashSet<FileId>,
+    /// The records of the files that go, or get their content from before the entry.
+    reverted: HashSet<FileId>,
     /// The directories above each directory, from itself up to the root.
     ancestries: HashMap<FileId, Option<(Vec<FileId>, VolumePath)>>,
 }
@@ -37,6 +41,10 @@ impl<'a> PlannedTree<'a> {
         let active = reversals.iter().filter(|reversal| reversal.is_active());
         let arrivals = active.clone().filter_map(FileReversal::arrival);
         let departures = active.clone().filter_map(FileReversal::departure);
+        let reverted = active
+            .clone()
+            .filter(|reversal| !reversal.keeps_later_content());
+        let reverted = reverted.filter_map(|reversal| reversal.now.as_ref());
         let targets = active.rev().filter_map(|reversal| reversal.target.as_ref());
         let directories = arrivals.clone().filter(|file| file.is_dir());
         Self {
@@ -44,6 +52,7 @@ impl<'a> PlannedTree<'a> {
             targets: targets.map(|file| (&file.place, file)).collect(),
             directories: directories.map(|dir| (dir.record, &dir.place)).collect(),
             receiving: arrivals.map(|file| file.place.dir).collect(),
+            reverted: reverted.map(|file| file.record).collect(),
             ancestries: HashMap::new(),
         }
     }
@@ -212,7 +221,10 @@ impl<'a> LayoutChecker<'a> {
             .arrival()
             .or_else(|| reversal.new_content())
             .is_some();
-        if shows_something && self.would_expose(present, tree, reversal, target, &path)? {
+        if shows_something
+            && (self.would_expose(present, tree, reversal, target, &path)?
+                || self.would_expose_later_work(present, tree, reversal, &path)?)
+        {
             return Ok(Err(UndoObstacle::Content(SkipReason::Unprotected)));
         }
         Ok(Ok(path))
@@ -235,30 +247,72 @@ impl<'a> LayoutChecker<'a> {
             let verdict = self.keeps_ignore_files(present, tree, original, target.place.dir)?;
             self.keeps_rules.insert(key, verdict);
         }
-        if self.keeps_rules[&key] {
+        let keeps_rules = self.keeps_rules[&key];
+        // After a later move, the same patterns may no longer match.
+        if keeps_rules && *path == original.path {
             return Ok(false);
         }
         // A directory that moves takes files along that have no reversals, and nobody has looked at those.
-        if target.is_dir() {
+        let is_directory = target.is_dir();
+        if is_directory && (!keeps_rules || reversal.now.is_none()) {
             return Ok(reversal.now.is_some());
         }
 
-        let [past, now] = match &mut self.hidden {
-            Some(hidden) => hidden,
-            unread => {
-                let export = present.volume.export();
-                let view = present.reader.view;
-                let heads = self.past.view.heads.iter();
-                let contents = Vec::from_iter(heads.filter_map(|head| head.content));
-                let filters = [
-                    export.past_filter(view, &contents)?,
-                    export.clone_filter(view, &[])?,
-                ];
-                unread.insert(filters.map(HiddenPaths::new))
-            }
-        };
-        let is_directory = false;
+        let [past, now] = self.read_hidden(present)?;
         Ok(past.hides(&original.path, is_directory)? && !now.hides(path, is_directory)?)
+    }
+
+    /// Returns whether a move back to `path` would give clones what was written under an ignored name.
+    fn would_expose_later_work(
+        &mut self,
+        present: &PresentFiles<'_>,
+        tree: &PlannedTree<'_>,
+        reversal: &FileReversal,
+        path: &VolumePath,
+    ) -> VolumeResult<bool> {
+        let Some(moving) = reversal.departure() else {
+            return Ok(false);
+        };
+        let is_directory = moving.is_dir();
+        if !is_directory && !reversal.keeps_later_content() {
+            return Ok(false);
+        }
+        let [_, now] = self.read_hidden(present)?;
+        if !now.hides(&moving.path, is_directory)? || now.hides(path, is_directory)? {
+            return Ok(false);
+        }
+        if !is_directory {
+            return Ok(true);
+        }
+
+        let changed = compare_views(present.volume, self.past.view, present.reader.view)?;
+        Ok(changed.values().any(|transition| {
+            let old = transition.before.as_ref();
+            transition.after.as_ref().is_some_and(|file| {
+                !file.is_dir()
+                    && file.path.starts_with(&moving.path)
+                    && !tree.reverted.contains(&file.record)
+                    && old.is_none_or(|old| old.content != file.content || old.place != file.place)
+            })
+        }))
+    }
+
+    /// Returns what clones lacked before the entry, and what they lack now.
+    fn read_hidden(&mut self, present: &PresentFiles<'_>) -> VolumeResult<&mut [HiddenPaths; 2]> {
+        let hidden = if let Some(hidden) = self.hidden.take() {
+            hidden
+        } else {
+            let export = present.volume.export();
+            let view = present.reader.view;
+            let heads = self.past.view.heads.iter();
+            let contents = Vec::from_iter(heads.filter_map(|head| head.content));
+            let filters = [
+                export.past_filter(view, &contents)?,
+                export.clone_filter(view, &[])?,
+            ];
+            filters.map(HiddenPaths::new)
+        };
+        Ok(self.hidden.insert(hidden))
     }
 
     /// Returns whether each `.gitignore` that was above a file will be above the directory `dir`, with all its patterns.

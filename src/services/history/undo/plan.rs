@@ -72,6 +72,14 @@ impl FileReversal {
             .filter(|target| Some(target.content) != present)
     }
 
+    /// Returns whether the target has other content than the file had before the entry.
+    pub(super) fn keeps_later_content(&self) -> bool {
+        let old = self.original.as_ref().map(|original| original.content);
+        self.target
+            .as_ref()
+            .is_some_and(|target| Some(target.content) != old)
+    }
+
     pub(super) fn block(&mut self, obstacle: UndoObstacle) {
         self.obstacle.get_or_insert(obstacle);
     }
