@@ -178,6 +178,22 @@ fn a_removed_tree_returns_in_one_commit_with_its_ignore_file() {
 
 #[needs::fuse]
 #[test]
+fn deleted_backups_return_with_their_document() {
+    let cell = TwoNodes::start();
+    let TwoNodes { a, b, .. } = &cell;
+    cell.change(
+        a,
+        "for name in doc doc~ doc.save doc_original; do echo $name > $name; done",
+    );
+    let before = read_tree(a);
+    let mistake = cell.change(b, "echo spoilt > doc; rm doc~ doc.save doc_original");
+
+    undo(a, &mistake, &[]);
+    assert_eq!(read_tree(a), before);
+}
+
+#[needs::fuse]
+#[test]
 fn a_bad_push_is_one_step() {
     let cell = TwoNodes::start();
     let TwoNodes { a, b, lab } = &cell;

@@ -20,6 +20,8 @@ use crate::history::entries::stop_if_abandoned;
 
 pub(super) const GIT_IGNORE_FILE: &[u8] = b".gitignore";
 const IGNORE_FILES: [&[u8]; 2] = [GIT_IGNORE_FILE, b".cellfsignore"];
+/// The endings of the companion files that hold an earlier version of their document.
+const BACKUP_ENDINGS: [&[u8]; 3] = [b"~", b"_original", b".save"];
 
 /// What an undo does to one file or directory.
 #[derive(Debug)]
@@ -155,7 +157,7 @@ fn find_successors(
     Ok(())
 }
 
-/// Leaves the swap and backup files deleted that an editor has removed after saving their document.
+/// Leaves the swap and lock files deleted that an editor has removed after saving their document. Backups return.
 fn forget_editor_files(transitions: &mut EntryTransitions) {
     let all = transitions.0.values().flatten();
     let saved = all
@@ -172,7 +174,14 @@ fn forget_editor_files(transitions: &mut EntryTransitions) {
         else {
             return true;
         };
-        let names = companion_originals(file.place.name.as_bytes());
+        let own_name = file.place.name.as_bytes();
+        if BACKUP_ENDINGS
+            .iter()
+            .any(|ending| own_name.ends_with(ending))
+        {
+            return true;
+        }
+        let names = companion_originals(own_name);
         let mut names = names.filter_map(|name| EntryName::new(name).ok());
         let dir = file.place.dir;
         file.is_dir() || !names.any(|name| saved.contains(&NameInDirectory { dir, name }))
