@@ -508,6 +508,23 @@ fn hidden_content_stays_hidden_after_moves() {
 
 #[needs::fuse]
 #[test]
+fn an_exception_returns_unless_it_names_later_work() {
+    let cell = TwoNodes::start();
+    let TwoNodes { a, b, .. } = &cell;
+    let rules = "*.key\n!debug.key\n";
+    cell.change(
+        a,
+        "mkdir used unused; printf '*.key\\n!debug.key\\n' | tee {used,unused}/.gitignore",
+    );
+    let mistake = cell.change(b, "sed -i /debug/d {used,unused}/.gitignore");
+    cell.change(a, "echo secret | tee used/debug.key unused/other.key");
+
+    undo(a, &mistake, &["used/.gitignore unprotected"]);
+    assert!(a.has("used/.gitignore", "*.key\n") && a.has("unused/.gitignore", rules));
+}
+
+#[needs::fuse]
+#[test]
 fn files_whose_old_content_is_gone_are_named() {
     let cell = TwoNodes::start();
     let TwoNodes { a, b, .. } = &cell;

@@ -178,7 +178,7 @@ fn require_complete(report: &UndoReport) -> CommandResult<()> {
     };
     let hint = match (first.reason, &report.entry.before) {
         (UndoObstacle::Content(SkipReason::Unprotected), _) => {
-            "let a .gitignore name the path that the file would get, and undo the entry again"
+            "let a .gitignore name the new path, or move the hidden file away, and undo the entry again"
                 .to_owned()
         }
         (UndoObstacle::Content(reason), _) => reason.hint().to_owned(),

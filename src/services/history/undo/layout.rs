@@ -10,7 +10,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::visible;
 use cellfs_volume::history::view::View;
-use cellfs_volume::{Volume, VolumeResult};
+use cellfs_volume::{Volume, VolumeResult, adds_exception};
 
 use super::plan::{FileReversal, GIT_IGNORE_FILE};
 use super::present::PresentFiles;
@@ -223,7 +223,8 @@ impl<'a> LayoutChecker<'a> {
             .is_some();
         if shows_something
             && (self.would_expose(present, tree, reversal, target, &path)?
-                || self.would_expose_later_work(present, tree, reversal, &path)?)
+                || self.would_expose_later_work(present, tree, reversal, &path)?
+                || self.would_release_later_work(present, tree, reversal, target)?)
         {
             return Ok(Err(UndoObstacle::Content(SkipReason::Unprotected)));
         }
@@ -285,16 +286,83 @@ impl<'a> LayoutChecker<'a> {
             return Ok(true);
         }
 
+        Ok(!self
+            .list_later_work(present, tree, &moving.path)?
+            .is_empty())
+    }
+
+    /// Returns whether the target is a `.gitignore` whose returning `!` patterns would give later work to clones.
+    fn would_release_later_work(
+        &mut self,
+        present: &mut PresentFiles<'_>,
+        tree: &PlannedTree<'_>,
+        reversal: &FileReversal,
+        target: &FileAppearance,
+    ) -> VolumeResult<bool> {
+        if target.place.name.as_bytes() != GIT_IGNORE_FILE
+            || present.directory_ids(target.place.dir)?.is_empty()
+        {
+            return Ok(false);
+        }
+        let new = present.read_text(target).unwrap_or_default();
+        if !new.contains(&b'!') {
+            return Ok(false);
+        }
+        let staying = reversal
+            .now
+            .as_ref()
+            .filter(|now| now.place == target.place);
+        let old = staying.and_then(|now| present.read_text(now).ok());
+        let old = old.unwrap_or_default();
+
+        let dir = present
+            .reader
+            .at
+            .path_of(target.place.dir)?
+            .unwrap_or_default();
+        let dir_depth = dir.names().len();
+        let mut hidden = Vec::new();
+        for file in self.list_later_work(present, tree, &dir)? {
+            let [_, now] = self.read_hidden(present)?;
+            let names = file.path.names();
+            // Only an exception for the topmost hidden entry has an effect.
+            for depth in 1..=names.len() {
+                let is_directory = depth < names.len() || file.is_dir();
+                if now.hides(&VolumePath::from_names(&names[..depth]), is_directory)? {
+                    if depth > dir_depth {
+                        let relative = VolumePath::from_names(&names[dir_depth..depth]);
+                        hidden.push((relative, is_directory));
+                    }
+                    break;
+                }
+            }
+        }
+        Ok(adds_exception(&old, &new, &hidden))
+    }
+
+    /// Lists what was written or moved below a directory since the entry began, and is not reverted.
+    fn list_later_work(
+        &self,
+        present: &PresentFiles<'_>,
+        tree: &PlannedTree<'_>,
+        dir: &VolumePath,
+    ) -> VolumeResult<Vec<FileAppearance>> {
         let changed = compare_views(present.volume, self.past.view, present.reader.view)?;
-        Ok(changed.values().any(|transition| {
-            let old = transition.before.as_ref();
-            transition.after.as_ref().is_some_and(|file| {
-                !file.is_dir()
-                    && file.path.starts_with(&moving.path)
-                    && !tree.reverted.contains(&file.record)
-                    && old.is_none_or(|old| old.content != file.content || old.place != file.place)
-            })
-        }))
+        let mut files = Vec::new();
+        for transition in changed.into_values() {
+            let Some(file) = transition.after else {
+                continue;
+            };
+            let is_work = match &transition.before {
+                Some(old) => old.content != file.content || old.place != file.place,
+                None => !file.is_dir(),
+            };
+            let is_below = file.path != *dir && file.path.starts_with(dir);
+            if is_work && is_below && !tree.reverted.contains(&file.record) {
+                files.push(file);
+            }
+        }
+        Ok(files)
     }
 
     /// Returns what clones lacked before the entry, and what they lack now.

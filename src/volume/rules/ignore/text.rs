@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 
 use bstr::ByteSlice;
+use cellfs_base::path::VolumePath;
 use cellfs_base::text_file::{self, UTF8_BOM};
 use cellfs_storage::chunk::pointer::parse_pointer;
 use gix_filter::encoding::WINDOWS_1252;
@@ -89,6 +90,24 @@ pub(crate) fn last_match<'a>(
     let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
     patterns.iter().rfind(|candidate| {
         candidate.matches_repo_relative_path(path.as_bstr(), basename, Some(is_dir), case, mode)
+    })
+}
+
+/// Returns whether the text `new` of an ignore file releases an entry with a `!` pattern, and the text `old` does not.
+/// An entry is a path from the file's directory, and whether that is a directory.
+#[must_use]
+pub fn adds_exception(old: &[u8], new: &[u8], entries: &[(VolumePath, bool)]) -> bool {
+    let parse = |text: &[u8]| -> Vec<Pattern> {
+        let lines = gix_ignore::parse(text, false);
+        lines.map(|line| line.0).collect()
+    };
+    let old = parse(old);
+    let new = parse(new);
+    entries.iter().any(|(path, is_dir)| {
+        let releases = |patterns: &[Pattern]| {
+            last_match(patterns, path.as_bytes(), *is_dir).is_some_and(Pattern::is_negative)
+        };
+        releases(&new) && !releases(&old)
     })
 }
 
