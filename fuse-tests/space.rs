@@ -375,6 +375,10 @@ fn originals_below_and_beside_a_folder_are_named_but_not_counted() {
     assert!(!refused.status.success() && originals.exists());
     paste(&node, &listed.command);
     assert!(ask(&node).originals.is_empty() && folder.join("scan").exists());
+
+    fs::remove_file(folder.join("scan")).expect("removed");
+    wait_for_parts(&node, &[("deleted", 2)]);
+    assert!(node.cli(&["space"]).contains("Add --volume NAME"));
 }
 
 #[needs::fuse]

@@ -127,16 +127,19 @@ fn print_parts(report: &SpaceReport) -> CommandResult<()> {
     }
 }
 
-fn print_paths(report: &SpaceReport) -> CommandResult<()> {
+fn has_several_volumes(report: &SpaceReport) -> bool {
     let roots = report.directories.iter().filter(|dir| dir.path.is_root());
-    let has_several_volumes = roots.count() > 1;
+    roots.count() > 1
+}
+
+fn print_paths(report: &SpaceReport) -> CommandResult<()> {
     let name = |volume: &VolumeName, path: &VolumePath, is_directory: bool| {
         let mut text = if path.is_root() {
             "the whole folder".to_owned()
         } else {
             format!("{path}{}", if is_directory { "/" } else { "" })
         };
-        if has_several_volumes {
+        if has_several_volumes(report) {
             text += &format!(" (volume {volume})");
         }
         text
@@ -222,6 +225,15 @@ fn print_advice(report: &SpaceReport) -> CommandResult<()> {
             print_line(format!("  {} ({}):", advice.effect, format_names(titles)))?;
             print_line(format!("    {}", hints::address(&advice.command)))?;
         }
+    }
+
+    // Pasted as it is, a command can erase the history of another volume than the large one.
+    let is_for_volume = |advice: &SpaceAdvice| advice.command.starts_with("cellfs volume ");
+    if has_several_volumes(report) && all.iter().any(|(advice, _)| is_for_volume(advice)) {
+        print_line("")?;
+        print_line(
+            "This node has several volumes. Add --volume NAME to `cellfs volume` commands.",
+        )?;
     }
     Ok(())
 }
