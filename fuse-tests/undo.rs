@@ -405,6 +405,35 @@ fn a_repository_goes_back_whole_or_not_at_all() {
 
 #[needs::fuse]
 #[test]
+fn the_files_of_git_hide_no_mistake() {
+    let cell = TwoNodes::start();
+    let TwoNodes { a, b, .. } = &cell;
+    cell.change(
+        a,
+        "git init -q r; cd r; echo 1 | tee f ../z; git add .
+         git -c user.name=A -c user.email=a@example.invalid commit -qm first",
+    );
+    cell.end_burst(a);
+    let mistake = cell.change(b, "echo 2 > z");
+    let look = cell.change(a, "cd r; touch -d yesterday f; git status");
+    assert_eq!(list_entries(a)[0]["id"], look);
+    assert_eq!(list_entries(a)[0]["summary"], "edited r/.git/index");
+    assert_eq!(json(a, &["undo", "--dry-run"])["entry"]["id"], mistake);
+
+    let removal = cell.change(b, "rm -r r z");
+    let out = b.try_cli(&["undo", &removal, "--json"]);
+    let report: Value = serde_json::from_slice(&out.stdout).expect("a report");
+    assert_eq!(report["changes"][0]["path"], "r/f");
+    assert_eq!(report["changes"][1]["path"], "z");
+    let said = String::from_utf8_lossy(&out.stderr);
+    assert!(
+        said.contains(".cellfsignore names have no history"),
+        "{said}"
+    );
+}
+
+#[needs::fuse]
+#[test]
 fn adoptions_stay() {
     let lab = TestCluster::new();
     let setup = lab.node("a");

@@ -85,6 +85,9 @@ pub(super) fn run(args: &UndoArgs) -> CommandResult<()> {
         report = args.show.call(&command)?;
     }
     args.show.print(&report, print_outcome)?;
+    if let Some(limit) = report.describe_local_limit() {
+        print_note(limit);
+    }
     require_complete(&report)
 }
 

@@ -240,8 +240,10 @@ impl HistoryService {
         table.add_blocking(self, Self::list_deleted);
         table.add_blocking(self, |this, command| this.list_entries(&command));
         table.add_blocking(self, |this, command| this.show_entry(&command));
-        table.add_blocking(self, |this, command| {
-            this.members.refuse_if_read_only()?;
+        table.add_blocking(self, |this, command: UndoCommand| {
+            if !command.is_preview {
+                this.members.refuse_if_read_only()?;
+            }
             this.undo(command)
         });
         table.add_blocking(self, |this, FixRevisionCommand { volume, at }| {

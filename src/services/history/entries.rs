@@ -26,7 +26,8 @@ use cellfs_volume::{CloneFilter, Volume, VolumeResult};
 use self::bursts::split_into_bursts;
 use self::changes::{EntryTransitions, FileAppearance, compare_views};
 use self::reports::{
-    FileChangeReport, HistoryEntry, HistoryEntryKind, HistoryEntryPage, shorten_json, summarize,
+    FileChangeKind, FileChangeReport, HistoryEntry, HistoryEntryKind, HistoryEntryPage,
+    shorten_json, summarize,
 };
 use self::walk::{AuthoredCommit, AuthoredCommitWalk, CommitRunWalk};
 use super::commands::{EntriesCommand, EntryCommand, HistoryScope, LogCommand};
@@ -190,9 +191,16 @@ fn add_commit(
     Ok(has_changes)
 }
 
-fn is_editor_file(change: &FileChangeReport) -> bool {
-    let name = change.path.names().pop();
-    name.is_some_and(|name| companion_originals(name.as_bytes()).next().is_some())
+/// Returns whether a program makes such a change when a person only looks at files, as an editor or `git status` does.
+fn is_side_effect(change: &FileChangeReport) -> bool {
+    let Some(name) = change.path.names().pop() else {
+        return false;
+    };
+    let is_editor_file = companion_originals(name.as_bytes()).next().is_some();
+    let is_index_update = change.is_git_internal()
+        && name.as_bytes() == b"index"
+        && change.change == FileChangeKind::Edited;
+    is_editor_file || is_index_update
 }
 
 fn no_such_entry() -> CommandError {
@@ -342,7 +350,7 @@ impl HistoryService {
         let mut latest = None;
         self.visit_entries(volume, &HistoryScope::default(), |entry| {
             let is_meant =
-                entry.kind != HistoryEntryKind::Upkeep && !entry.changes.iter().all(is_editor_file);
+                entry.kind != HistoryEntryKind::Upkeep && !entry.changes.iter().all(is_side_effect);
             latest = is_meant.then_some(entry.id);
             !is_meant
         })?;

@@ -88,6 +88,7 @@ pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
         @if count > 0 {
             p { "The undo makes " strong { (format_count(count, "change", "changes")) } ", on all nodes. The present state stays in the history." }
             (render_changes(&report))
+            @if let Some(limit) = report.describe_local_limit() { p.muted { (limit) } }
         } @else if report.count_skipped() == 0 {
             p { "These changes are gone already." }
         }

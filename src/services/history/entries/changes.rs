@@ -290,6 +290,7 @@ pub(in crate::history) fn describe_transition(
 }
 
 /// Sorts changes by their paths, and leaves out the new and deleted directories that only hold listed files.
+/// Git's own files come last, so that they crowd no document out of a short list.
 pub(in crate::history) fn tidy_changes(changes: &mut Vec<FileChangeReport>) {
     changes.sort_by_cached_key(|change| (change.path.names(), change.change));
     let is_implied = |position: usize| {
@@ -306,4 +307,5 @@ pub(in crate::history) fn tidy_changes(changes: &mut Vec<FileChangeReport>) {
     };
     let mut verdicts = Vec::from_iter((0..changes.len()).map(is_implied)).into_iter();
     changes.retain(|_| verdicts.next() == Some(false));
+    changes.sort_by_cached_key(FileChangeReport::is_git_internal);
 }

@@ -82,6 +82,12 @@ pub struct FileChangeReport {
 }
 
 impl FileChangeReport {
+    /// Returns whether the path is a `.git`, or lies in one.
+    pub(in crate::history) fn is_git_internal(&self) -> bool {
+        let names = self.path.names();
+        names.iter().any(|name| name.as_bytes() == b".git")
+    }
+
     /// Returns the path with a slash for a directory, and for a rename both paths.
     #[must_use]
     pub fn describe_paths(&self) -> String {
@@ -231,6 +237,15 @@ pub struct UndoReport {
 }
 
 impl UndoReport {
+    /// Returns a reminder of what stays deleted, if the undo brings files back.
+    #[must_use]
+    pub fn describe_local_limit(&self) -> Option<&'static str> {
+        let returns = |change: &FileChangeReport| change.change == FileChangeKind::Created;
+        self.changes.iter().any(returns).then_some(
+            "Files that a .cellfsignore names have no history, so no undo brings them back.",
+        )
+    }
+
     /// Returns the number of all changes.
     #[must_use]
     pub fn count_changes(&self) -> u64 {
