@@ -287,7 +287,13 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
             status.node
         ));
     }
-    if is_last && !exported.is_empty() {
+    if !is_last && !exported.is_empty() {
+        print_note(format!(
+            "its copy of the history stays in {}. The plain files do not need it; remove that directory before you \
+             start a new cell here",
+            dir.display()
+        ));
+    } else if !exported.is_empty() {
         print_note(format!(
             "the last member left, so the cell has ended. Its history stays in {} until you remove that directory",
             dir.display()

@@ -338,6 +338,10 @@ impl ExtractionContentReader {
         let Some((at, lost)) = first_gap else {
             return Ok(());
         };
+        if let Some(why) = why.as_ref().filter(|_| read == 0) {
+            let what = format!("this node has no intact copy, and could not fetch one: {why}");
+            return Err(ContentFailure::Unreadable(what));
+        }
         let why = why.map_or_else(String::new, |why| format!("; {why}"));
         let what = format!(
             "{lost} of {} bytes are damaged, expired or not stored on this node, first at byte {at}{why}",

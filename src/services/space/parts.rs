@@ -126,7 +126,7 @@ impl SpacePart {
         }
 
         let shorten = everywhere(
-            "Keep only the last 7 days of the history",
+            "Erase all history that is older than 7 days, now and from now on",
             "cellfs volume retention --keep-within 7d --history",
         );
         match self {
