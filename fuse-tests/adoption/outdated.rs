@@ -190,6 +190,26 @@ fn the_ignore_file_of_a_moved_directory_returns_with_the_files_that_it_covers() 
 
 #[needs::fuse]
 #[test]
+fn a_replaced_ignore_file_is_skipped_only_if_its_successor_ignores_as_much() {
+    let lab = TestCluster::new();
+    let make = "for d in less more; do mkdir $d; echo .env > $d/.cellfsignore; done";
+    let node = start_with_equal_copy(&lab, make);
+    sh(
+        node.dir(),
+        "echo '*.o' > less/.cellfsignore; echo '*.o' >> more/.cellfsignore",
+    );
+    node.wait_committed();
+    let setup = node.stop();
+    sh(&setup.dir, "for d in *; do echo key > $d/.env; done");
+
+    let node = setup.start();
+    assert_reports(&adopt(&node), &["- more/.cellfsignore: replaced\n"]);
+    let local = node.cli(&["volume", "ignore"]);
+    assert_reports(&local, &["less/.env", "more/.env"]);
+}
+
+#[needs::fuse]
+#[test]
 fn an_expired_or_unreachable_version_is_named_as_a_last_copy() {
     let lab = TestCluster::new();
     let a = lab.first("n1");

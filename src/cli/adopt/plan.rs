@@ -19,12 +19,11 @@ use cellfs_services::adoption::originals::{
 use rustix::fs::{FileType, StatVfs, fstatvfs, statvfs};
 
 use super::copy::is_database;
+use super::repository::read_file;
 use super::skipped::SkippedOriginals;
 
 /// Small files are in the journal and in a pack at once, up to about this size.
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
-/// These keep their neighbours from other machines, or from git.
-const IGNORE_FILES: [&[u8]; 2] = [b".cellfsignore", b".gitignore"];
 
 /// The entries of a directory that are to be adopted, sorted by name.
 #[derive(Clone, Debug, Default)]
@@ -151,9 +150,7 @@ impl AdoptionPlan {
         let has_others = !pending.is_empty();
         for (name, stat, original) in outdated {
             // Without its ignore file, a directory would publish the files that have always stayed on this machine.
-            let is_needed = has_others
-                && IGNORE_FILES.contains(&name.as_bytes())
-                && original.fate != OriginalFate::Replaced;
+            let is_needed = has_others && guards_neighbours(dir, &name, original.fate);
             if is_needed {
                 self.count_file(dir, &name, &stat);
                 pending.files.push(name);
@@ -305,6 +302,32 @@ impl AdoptionPlan {
             statvfs(state_file),
         )
     }
+}
+
+/// Returns whether an outdated original keeps neighbours from other machines, or from git, that nothing else keeps.
+fn guards_neighbours(dir: SurveyedDirectory<'_>, name: &EntryName, fate: OriginalFate) -> bool {
+    let is_replaced = fate == OriginalFate::Replaced;
+    match name.as_bytes() {
+        b".gitignore" => !is_replaced,
+        // The original becomes a conflict copy, whose rules count too.
+        b".cellfsignore" if is_replaced => {
+            let read = |dir: &OwnedFd| read_file(dir, name).ok();
+            let both = read(dir.source).zip(dir.target.and_then(read));
+            both.is_none_or(|(original, current)| {
+                !list_patterns(&original).is_subset(&list_patterns(&current))
+            })
+        }
+        b".cellfsignore" => true,
+        _ => false,
+    }
+}
+
+/// Returns the lines of an ignore file that are neither comments nor exceptions.
+fn list_patterns(text: &[u8]) -> HashSet<&[u8]> {
+    let lines = text.split(|byte| *byte == b'\n');
+    lines
+        .filter(|line| !matches!(line.first(), None | Some(b'#' | b'!')))
+        .collect()
 }
 
 /// Returns whether an earlier adoption has taken a file with this path and content.

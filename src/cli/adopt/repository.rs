@@ -13,7 +13,7 @@ use rustix::fs::FileType;
 /// A longer file is not read into memory, and is adopted like an untracked one.
 const TRACKED_BYTES_MAX: u64 = 256 << 20;
 
-fn read_file(dir: &OwnedFd, name: &EntryName) -> io::Result<Vec<u8>> {
+pub(super) fn read_file(dir: &OwnedFd, name: &EntryName) -> io::Result<Vec<u8>> {
     let stat = OriginalStat::read(dir, name.as_bytes())?;
     let mut content = Vec::new();
     match stat.kind() {
