@@ -210,6 +210,23 @@ fn a_replaced_ignore_file_is_skipped_only_if_its_successor_ignores_as_much() {
 
 #[needs::fuse]
 #[test]
+fn a_repository_returns_without_the_purged_files_of_its_working_tree() {
+    let lab = TestCluster::new();
+    let make = "git init -q --template= r; echo code > r/a; git -C r add a; echo secret > r/key";
+    let node = start_with_equal_copy(&lab, make);
+    sh(node.dir(), "rm -r r");
+    node.wait_committed();
+    node.cli(&["purge", "--yes", "--volume", "cell", "r/key"]);
+    let setup = node.stop();
+    sh(&setup.dir, "echo more > r/b; git -C r add b");
+
+    let node = setup.start();
+    assert_reports(&adopt(&node), &["- r/key: purged; this is the last copy\n"]);
+    assert_eq!(sh(&node.at("r"), "ls"), "a\nb\n");
+}
+
+#[needs::fuse]
+#[test]
 fn an_expired_or_unreachable_version_is_named_as_a_last_copy() {
     let lab = TestCluster::new();
     let a = lab.first("n1");

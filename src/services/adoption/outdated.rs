@@ -276,11 +276,24 @@ impl OriginalsJudge<'_> {
             // A repository that returns brings its working tree.
             let whole = match split_path(&git_dir) {
                 Some((tree, name)) if !is_shared && name.as_bytes() == GIT_DIRECTORY => tree,
-                _ => git_dir,
+                _ => git_dir.clone(),
             };
-            outdated.retain(|path, _| !path.starts_with(&whole));
+            // The repository works without a purged file of its working tree, which must not reach the cell again.
+            outdated.retain(|path, known| {
+                !path.starts_with(&whole) || !path.starts_with(&git_dir) && self.is_purged(known)
+            });
         }
         Ok(outdated)
+    }
+
+    fn is_purged(&self, known: &KnownOriginal) -> bool {
+        known.former.is_some_and(|(kind, blob)| {
+            kind.has_bytes()
+                && matches!(
+                    self.volume.check_readable(kind, blob),
+                    Err(VolumeError::Purged)
+                )
+        })
     }
 }
 
