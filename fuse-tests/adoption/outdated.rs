@@ -227,6 +227,19 @@ fn a_repository_returns_without_the_purged_files_of_its_working_tree() {
 
 #[needs::fuse]
 #[test]
+fn the_marker_of_syncthing_is_adopted_after_its_neighbours() {
+    let lab = TestCluster::new();
+    let setup = lab.node("n1");
+    sh(&setup.dir, "mkdir .stfolder docs; touch docs/{1..50}");
+    let node = setup.start();
+    adopt(&node);
+    // The change time is that of the copy.
+    let order = "stat -c '%.9Z %n' .stfolder docs/1 | sort -n | cut -d ' ' -f 2";
+    assert_eq!(sh(node.dir(), order), "docs/1\n.stfolder\n");
+}
+
+#[needs::fuse]
+#[test]
 fn an_expired_or_unreachable_version_is_named_as_a_last_copy() {
     let lab = TestCluster::new();
     let a = lab.first("n1");

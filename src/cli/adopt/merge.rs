@@ -26,6 +26,7 @@ use cellfs_services::adoption::originals::{
     is_git_directory, is_operation_entry, is_state_entry, list_names, open_subdirectory,
     sidecar_names,
 };
+use cellfs_services::volumes::syncthing::SYNCTHING_MARKER;
 use rustix::fs::{self, AtFlags, FileType, Mode, RenameFlags};
 use rustix::io::Errno;
 
@@ -467,7 +468,11 @@ impl<'a> AdoptionRun<'a> {
                     .map_err(EntryFailure::Fatal)?;
             }
         }
-        for (name, below) in &pending.directories {
+
+        // Once Syncthing sees its marker, it deletes on all devices whatever the directory still lacks.
+        let mut directories = Vec::from_iter(&pending.directories);
+        directories.sort_by_key(|(name, _)| name.as_bytes() == SYNCTHING_MARKER.as_bytes());
+        for (name, below) in directories {
             let outcome = self.adopt_directory(dir, name, below);
             self.settle(&dir.path.join(name), outcome)
                 .map_err(EntryFailure::Fatal)?;
