@@ -132,7 +132,7 @@ impl DeviceRecipe {
         );
         let [prepare, ignore, start, share] = &self.set_up;
         bridge.run(&format!(
-            "{prepare}{ignore}{start}soon 'answers 8384'\n{share}"
+            "{prepare}printf /.private > cell/.stignore; echo secret > cell/.private\n{ignore}{start}soon 'answers 8384'\n{share}"
         ));
         bridge.run(ACCEPT_ON_PHONE);
         bridge.run("soon agree");
