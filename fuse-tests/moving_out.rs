@@ -200,6 +200,22 @@ fn an_ordinary_user_gets_the_same_files() {
     as_ordinary_user(the_folder_becomes_a_plain_directory_with_the_same_files);
 }
 
+fn export_over_a_private_directory() {
+    let lab = TestCluster::new();
+    let setup = lab.node("a");
+    fs::set_permissions(&setup.dir, Permissions::from_mode(0o700)).unwrap();
+    let node = setup.start();
+    sh(node.dir(), "echo secret > file");
+    node.cli(&["umount", "--export", text(node.dir())]);
+    assert_eq!(node.dir().metadata().unwrap().mode() & 0o777, 0o700);
+}
+
+#[needs::fuse]
+#[test]
+fn the_private_directory_of_an_ordinary_user_stays_private() {
+    as_ordinary_user(export_over_a_private_directory);
+}
+
 #[needs::fuse]
 #[test]
 fn a_file_that_is_open_for_writing_keeps_the_folder_and_the_membership() {

@@ -177,10 +177,26 @@ impl ExportWorkArea {
         )
     }
 
+    /// Closes the export to other users if the directory that it replaces is closed to them.
+    ///
+    /// The folder of an ordinary user lets nobody else in, whatever its mode, so that mode may never have been chosen.
+    fn keep_private(&self) -> io::Result<()> {
+        const OWNER_BITS: u32 = 0o7700;
+
+        let is_private = fs::symlink_metadata(&self.folder)
+            .is_ok_and(|found| found.is_dir() && found.mode() & 0o7777 & !OWNER_BITS == 0);
+        if !is_private || rustix::process::geteuid().is_root() {
+            return Ok(());
+        }
+        let mode = fs::symlink_metadata(&self.files)?.mode();
+        fs::set_permissions(&self.files, Permissions::from_mode(mode & OWNER_BITS))
+    }
+
     /// Moves the export to the place of the unmounted folder, after moving away whatever is there.
     pub(super) fn take_place(&self) -> io::Result<()> {
         use io::ErrorKind::{AlreadyExists, DirectoryNotEmpty};
 
+        self.keep_private()?;
         remove_note(&self.folder);
         // The rename of a directory can replace nothing but an empty directory.
         match fs::rename(&self.files, &self.folder) {
