@@ -245,6 +245,15 @@ test("an edited text keeps its line ends, and merges with a concurrent change", 
   assert.deepEqual(fs.readdirSync(at("laptop", "notes")).map(read).sort(), ["from the folder", "\ufefffrom the page"]);
   cli("laptop", "resolve", at("laptop", "notes/list.txt"), "--keep-both");
 
+  write("notes/private.txt", "private");
+  await go(page, "edit?path=notes/private.txt");
+  await page.getByLabel("Text of private.txt").fill("more");
+  fs.rmSync(at("laptop", "notes/private.txt"));
+  await button("Save").click();
+  await sees("has been moved or deleted");
+  assert.equal(fs.existsSync(at("laptop", "notes/private.txt")), false);
+  await page.getByLabel("Text of private.txt").fill("private");
+
   write("notes/latin.txt", Buffer.from("K\xf6ln", "latin1"));
   write("notes/long.txt", "x".repeat(300_000));
   for (const name of ["latin.txt", "long.txt"]) {

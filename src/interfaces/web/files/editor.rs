@@ -99,7 +99,11 @@ pub(crate) async fn save(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> {
         return Ok(ActionOutcome::with_notice(next, "gray", &message));
     }
 
-    let present = place.find(None).await?;
+    // A new file would lack the mode of the old one, and could show a private text to other users.
+    let present = place.find(None).await?.ok_or_else(|| {
+        PageError::invalid("the file has been moved or deleted, so nothing was saved")
+            .hint("copy your text, and edit the file in its new place, or restore it")
+    })?;
     let edit = PathEdit::Revise(WriteAttributes::default(), seen.clone());
     let mut content = ReceivedBody::Buffered(text.into_bytes());
     place
@@ -107,17 +111,13 @@ pub(crate) async fn save(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> {
         .await?;
 
     let saved = html! { "Saved " (name(place.name())) "." };
-    let remark = match present {
-        Some(file) if file.etag == seen => return Ok(ActionOutcome::done(next, &saved)),
-        Some(_) => html! {
-            "The file was also changed elsewhere. Both changes are kept: merged if they fit together, and otherwise as a "
-            @if place.request.shows_history() { a href=(PageAddress::new("conflicts")) { "conflict" } } @else { "conflict" }
-            "."
-        },
-        None => {
-            html! { "The file had been moved or deleted in the meantime, so this is a new file." }
-        }
+    if present.etag == seen {
+        return Ok(ActionOutcome::done(next, &saved));
+    }
+    let message = html! {
+        (saved) " The file was also changed elsewhere. Both changes are kept: merged if they fit together, and otherwise as a "
+        @if place.request.shows_history() { a href=(PageAddress::new("conflicts")) { "conflict" } } @else { "conflict" }
+        "."
     };
-    let message = html! { (saved) " " (remark) };
     Ok(ActionOutcome::with_notice(next, "yellow", &message))
 }
