@@ -510,6 +510,21 @@ impl Ledger {
         self.newest_policies.clone_from(&self.recent_policies);
     }
 
+    /// Ends the doubt about the current files that were on a lost disk, and that the cell has declared lost.
+    ///
+    /// A node that has given its copy away can still read the file for a while, which must not renew the duty.
+    pub fn release_lost_files(&mut self, is_declared: impl Fn(&str) -> bool) {
+        for version in &mut self.versions {
+            if let Place::Folder(name) = &version.place
+                && version.duty == Duty::Doubtful
+                && !version.is_replaced
+                && is_declared(name)
+            {
+                version.duty = Duty::Released;
+            }
+        }
+    }
+
     /// Records that all members run, are connected, and show the same commit and policy.
     pub fn settle(&mut self, policy: Policy) {
         let members: Vec<_> = self.members.iter().copied().collect();

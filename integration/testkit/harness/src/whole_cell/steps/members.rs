@@ -161,8 +161,18 @@ fn finish_removal(
         return violate(&kind, format!("{}. {said}", describe(version)));
     }
     lose_disk(cell, node, |_| false);
+    let announced = find_announced_losses(said);
+    cell.ledger
+        .release_lost_files(|name| announced.contains(&format!(": file {name} (")));
     cell.ledger.dismiss(node);
     Ok(())
+}
+
+/// Returns the part of a command's output that lists the content that is lost with a node.
+fn find_announced_losses(said: &str) -> &str {
+    let mut warnings = said.split("Warning: ");
+    let found = warnings.find(|warning| warning.starts_with("this content is lost"));
+    found.unwrap_or_default()
 }
 
 /// Returns whether ordered directories would need `cellfs order --recover` without a node.
