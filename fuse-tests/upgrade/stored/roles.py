@@ -244,12 +244,19 @@ def check_conflicts() -> None:
         expect("a database gets the chosen rows", query(f"writer/{mode}.db", "select * from t"), ["base", "writer"])
 
 
+def is_latest_backup_complete() -> bool:
+    backups = VAULT.ask("node", "backups")["backups"]
+    return bool(max(backups, key=lambda backup: (backup["time"], backup["name"]))["complete"])
+
+
 def check_backups(notes: dict[str, Any]) -> None:
     VAULT.run("node", "scrub")
     backups = {backup["name"]: backup for backup in VAULT.ask("node", "backups", "--now")["backups"]}
-    broken = [name for name, backup in backups.items() if backup["damaged"] or not backup["complete"]]
-    expect("all backups are intact", broken, [])
+    expect("all backups are intact", [name for name, backup in backups.items() if backup["damaged"]], [])
     expect("the backup is kept", notes["backup"] in backups, True)
+    # The stored backups are old, so the node makes another at its start, even while changes are on their way to it.
+    expect("the stored backup is complete", backups[notes["backup"]]["complete"], True)
+    wait_for("the latest backup is complete", is_latest_backup_complete, True)
 
     rescued = Node("rescued", 23925)
     run("cp", "-RL", backups[notes["backup"]]["path"], "srescued")
