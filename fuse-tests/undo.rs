@@ -537,6 +537,27 @@ fn hidden_content_stays_hidden_after_moves() {
 
 #[needs::fuse]
 #[test]
+fn a_directory_stays_where_a_pattern_hides_later_work_in_it() {
+    let cell = TwoNodes::start();
+    let TwoNodes { a, b, .. } = &cell;
+    cell.change(
+        a,
+        "mkdir docs drafts project own; echo '/work/*.pem' > .gitignore
+         echo '*.key' | tee {project,own}/.gitignore; echo text | tee {docs,drafts}/f",
+    );
+    let mistake = cell.change(b, "mv docs project; mv drafts work; mv own renamed");
+    cell.change(
+        a,
+        "echo secret | tee project/docs/new.key work/new.pem renamed/new.key",
+    );
+
+    let stays = ["project/docs unprotected", "work unprotected"];
+    undo(a, &mistake, &stays);
+    assert!(a.has("own/new.key", "secret\n"));
+}
+
+#[needs::fuse]
+#[test]
 fn an_exception_returns_unless_it_names_later_work() {
     let cell = TwoNodes::start();
     let TwoNodes { a, b, .. } = &cell;

@@ -95,6 +95,8 @@ pub(super) struct LayoutChecker<'a> {
     local_paths: &'a HashSet<VolumePath>,
     /// What clones lacked before the entry, and what they lack now. It is read when needed.
     hidden: Option<[HiddenPaths; 2]>,
+    /// What was written or moved since the entry began. It is read when needed.
+    work: Option<Vec<FileAppearance>>,
     /// For the present round, whether the ignore files above a directory of the past still apply in a directory.
     keeps_rules: HashMap<[FileId; 2], bool>,
 }
@@ -109,6 +111,7 @@ impl<'a> LayoutChecker<'a> {
             past: AppearanceReader::new(volume, before),
             local_paths,
             hidden: None,
+            work: None,
             keeps_rules: HashMap::new(),
         }
     }
@@ -274,21 +277,36 @@ impl<'a> LayoutChecker<'a> {
         let Some(moving) = reversal.departure() else {
             return Ok(false);
         };
-        let is_directory = moving.is_dir();
-        if !is_directory && !reversal.keeps_later_content() {
-            return Ok(false);
-        }
-        let [_, now] = self.read_hidden(present)?;
-        if !now.hides(&moving.path, is_directory)? || now.hides(path, is_directory)? {
-            return Ok(false);
-        }
-        if !is_directory {
-            return Ok(true);
+        if !moving.is_dir() {
+            if !reversal.keeps_later_content() {
+                return Ok(false);
+            }
+            let [_, now] = self.read_hidden(present)?;
+            return Ok(now.hides(&moving.path, false)? && !now.hides(path, false)?);
         }
 
-        Ok(!self
-            .list_later_work(present, tree, &moving.path)?
-            .is_empty())
+        // A pattern can hide a file without hiding its directory.
+        let depth = moving.path.names().len();
+        let original = reversal.original.as_ref();
+        let former_dir = original.map_or(path, |original| &original.path);
+        for file in self.list_later_work(present, tree, &moving.path)? {
+            let names = file.path.names();
+            let place_in = |dir: &VolumePath| {
+                let mut moved = dir.names();
+                moved.extend_from_slice(&names[depth..]);
+                VolumePath::from_names(&moved)
+            };
+            let is_directory = file.is_dir();
+            let [past, now] = self.read_hidden(present)?;
+            // The directory takes its own ignore files along, and only the past has those at the old path.
+            if now.hides(&file.path, is_directory)?
+                && !now.hides(&place_in(path), is_directory)?
+                && !past.hides(&place_in(former_dir), is_directory)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns whether the target is a `.gitignore` whose returning `!` patterns would give later work to clones.
@@ -342,11 +360,21 @@ impl<'a> LayoutChecker<'a> {
 
     /// Lists what was written or moved below a directory since the entry began, and is not reverted.
     fn list_later_work(
-        &self,
+        &mut self,
         present: &PresentFiles<'_>,
         tree: &PlannedTree<'_>,
         dir: &VolumePath,
     ) -> VolumeResult<Vec<FileAppearance>> {
+        if self.work.is_none() {
+            self.work = Some(self.read_work(present)?);
+        }
+        let all = self.work.iter().flatten();
+        let below = all.filter(|file| file.path != *dir && file.path.starts_with(dir));
+        let staying = below.filter(|file| !tree.reverted.contains(&file.record));
+        Ok(staying.cloned().collect())
+    }
+
+    fn read_work(&self, present: &PresentFiles<'_>) -> VolumeResult<Vec<FileAppearance>> {
         let changed = compare_views(present.volume, self.past.view, present.reader.view)?;
         let mut files = Vec::new();
         for transition in changed.into_values() {
@@ -357,8 +385,7 @@ impl<'a> LayoutChecker<'a> {
                 Some(old) => old.content != file.content || old.place != file.place,
                 None => !file.is_dir(),
             };
-            let is_below = file.path != *dir && file.path.starts_with(dir);
-            if is_work && is_below && !tree.reverted.contains(&file.record) {
+            if is_work {
                 files.push(file);
             }
         }
