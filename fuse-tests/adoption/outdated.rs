@@ -7,7 +7,7 @@ use harness::shell::sh;
 use harness::{RunningNode, SOON, TestCluster, cellfs, free_port, wait_converged};
 use testkit::{SeededRng, read_seed};
 
-use super::{adopt, list_conflicts, warnings};
+use super::{adopt, list_conflicts, try_adopt, warnings};
 use crate::large::{downloaded_bytes, wait_for_downloads};
 
 const LIST: &str = "find . -mindepth 1 | LC_ALL=C sort | xargs";
@@ -206,6 +206,32 @@ fn a_replaced_ignore_file_is_skipped_only_if_its_successor_ignores_as_much() {
     assert_reports(&adopt(&node), &["- more/.cellfsignore: replaced\n"]);
     let local = node.cli(&["volume", "ignore"]);
     assert_reports(&local, &["less/.env", "more/.env"]);
+}
+
+#[needs::fuse]
+#[test]
+fn an_ignored_original_is_left_out_if_the_folder_would_share_it() {
+    let lab = TestCluster::new();
+    let node = start_with_equal_copy(&lab, "mkdir sub; echo '*.env' > .cellfsignore");
+    sh(
+        node.dir(),
+        "printf '!a.env\\n!same.env\\n!plain\\n' >> .cellfsignore
+         echo '!b.env' > sub/.cellfsignore; echo key > same.env",
+    );
+    node.wait_committed();
+    let setup = node.stop();
+    sh(
+        &setup.dir,
+        "echo key | tee a.env sub/b.env same.env c.env plain",
+    );
+
+    let node = setup.start();
+    let out = try_adopt(&node);
+    assert!(!out.status.success(), "{out:?}");
+    let lines = ["a.env: its own", "sub/b.env: its own", "2 entries could"];
+    assert_reports(&String::from_utf8_lossy(&out.stderr), &lines);
+    assert!(!node.at("a.env").exists() && !node.at("sub/b.env").exists());
+    assert!(node.at("plain").exists() && node.at("c.env").exists());
 }
 
 #[needs::fuse]

@@ -9,6 +9,7 @@
 
 mod catch_up;
 pub mod commands;
+pub mod exceptions;
 mod former;
 pub mod ledger;
 pub mod originals;

@@ -11,6 +11,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::adoption::commands::{OriginalFate, OutdatedOriginal};
+use cellfs_services::adoption::exceptions::{IgnoreTexts, is_newly_released};
 use cellfs_services::adoption::ledger::{AdoptionFact, AdoptionLedger};
 use cellfs_services::adoption::originals::{
     DEPTH_MAX, EntryDigest, OriginalStat, database_name, list_names, open_subdirectory,
@@ -24,6 +25,8 @@ use super::skipped::SkippedOriginals;
 
 /// Small files are in the journal and in a pack at once, up to about this size.
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
+const RELEASED_REASON: &str = "its own .cellfsignore keeps it on this machine, but a `!` pattern in the folder would share it; \
+    remove that pattern, or copy the original yourself";
 
 /// The entries of a directory that are to be adopted, sorted by name.
 #[derive(Clone, Debug, Default)]
@@ -80,6 +83,8 @@ pub(super) struct AdoptionPlan {
     new_bytes: u64,
     new_small_bytes: u64,
     counted_links: HashSet<(u64, u64)>,
+    /// The ignore files from the root down to the directory that is being surveyed.
+    ignore_texts: Vec<IgnoreTexts>,
 }
 
 /// The entries of one directory, by what is to become of them.
@@ -135,12 +140,15 @@ impl AdoptionPlan {
         ledger: &mut AdoptionLedger,
     ) -> io::Result<PendingDirectory> {
         let mut entries = SortedEntries::default();
-        for name in list_names(dir.source, dir.path)? {
+        let names = list_names(dir.source, dir.path)?;
+        self.ignore_texts.push(read_ignore_texts(dir));
+        for name in names {
             if let Err(error) = self.survey_entry(dir, &name, ledger, &mut entries) {
                 let path = dir.path.join(&name);
                 self.left_out.push(format!("{path}: {error}"));
             }
         }
+        self.ignore_texts.pop();
 
         let SortedEntries {
             mut pending,
@@ -225,6 +233,9 @@ impl AdoptionPlan {
             } else if let Some(original) = outdated {
                 entries.outdated.push((name.clone(), stat, original));
             } else {
+                if is_newly_released(&self.ignore_texts, &path, false) && !is_in_folder(dir, name) {
+                    return Err(io::Error::other(RELEASED_REASON));
+                }
                 self.count_file(dir, name, &stat);
                 entries.pending.files.push(name.clone());
             }
@@ -236,6 +247,11 @@ impl AdoptionPlan {
         }
         if dir.depth == DEPTH_MAX {
             return Err(io::Error::other("the directories are nested too deeply"));
+        }
+        if is_newly_released(&self.ignore_texts, &path, true)
+            && !ledger.earlier.has(&path, AdoptionFact::Directory)
+        {
+            return Err(io::Error::other(RELEASED_REASON));
         }
         let source = open_subdirectory(dir.source, name.as_bytes())?;
         let target = dir
@@ -302,6 +318,22 @@ impl AdoptionPlan {
             statvfs(state_file),
         )
     }
+}
+
+fn read_ignore_texts(dir: SurveyedDirectory<'_>) -> IgnoreTexts {
+    let name = EntryName::new(".cellfsignore").expect("a valid name");
+    let read = |dir: &OwnedFd| read_file(dir, &name).ok();
+    IgnoreTexts {
+        original: read(dir.source).unwrap_or_default(),
+        current: dir.target.and_then(read).unwrap_or_default(),
+    }
+}
+
+/// Returns whether the folder has the bytes of an original at the same path.
+fn is_in_folder(dir: SurveyedDirectory<'_>, name: &EntryName) -> bool {
+    let read = |dir: &OwnedFd| read_file(dir, name).ok();
+    let current = dir.target.and_then(read);
+    current.is_some() && current == read(dir.source)
 }
 
 /// Returns whether an outdated original keeps neighbours from other machines, or from git, that nothing else keeps.
