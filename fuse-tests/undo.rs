@@ -542,16 +542,21 @@ fn a_directory_stays_where_a_pattern_hides_later_work_in_it() {
     let TwoNodes { a, b, .. } = &cell;
     cell.change(
         a,
-        "mkdir docs drafts project own; echo '/work/*.pem' > .gitignore
+        "mkdir -p docs drafts project/vault/deep own box; echo '/work/*.pem' > .gitignore
+         echo secret > project/vault/deep/old.key
          echo '*.key' | tee {project,own}/.gitignore; echo text | tee {docs,drafts}/f",
     );
-    let mistake = cell.change(b, "mv docs project; mv drafts work; mv own renamed");
+    let mistake = cell.change(b, "mv docs box project; mv drafts work; mv own renamed");
     cell.change(
         a,
-        "echo secret | tee project/docs/new.key work/new.pem renamed/new.key",
+        "echo secret | tee project/docs/new.key work/new.pem renamed/new.key; mv project/vault project/box",
     );
 
-    let stays = ["project/docs unprotected", "work unprotected"];
+    let stays = [
+        "project/box unprotected",
+        "project/docs unprotected",
+        "work unprotected",
+    ];
     undo(a, &mistake, &stays);
     assert!(a.has("own/new.key", "secret\n"));
 }

@@ -9,6 +9,7 @@ use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::visible;
+use cellfs_model::record::model::FileKind;
 use cellfs_volume::history::view::View;
 use cellfs_volume::{Volume, VolumeResult, adds_exception};
 
@@ -269,7 +270,7 @@ impl<'a> LayoutChecker<'a> {
     /// Returns whether a move back to `path` would give clones what was written under an ignored name.
     fn would_expose_later_work(
         &mut self,
-        present: &PresentFiles<'_>,
+        present: &mut PresentFiles<'_>,
         tree: &PlannedTree<'_>,
         reversal: &FileReversal,
         path: &VolumePath,
@@ -289,21 +290,36 @@ impl<'a> LayoutChecker<'a> {
         let depth = moving.path.names().len();
         let original = reversal.original.as_ref();
         let former_dir = original.map_or(path, |original| &original.path);
-        for file in self.list_later_work(present, tree, &moving.path)? {
-            let names = file.path.names();
+        let work = self.list_later_work(present, tree, &moving.path)?;
+        let mut unchecked = Vec::from_iter(work.into_iter().map(|file| {
+            let is_directory = file.is_dir();
+            (file.path, is_directory.then_some(file.file))
+        }));
+        while let Some((now_at, directory)) = unchecked.pop() {
+            let names = now_at.names();
             let place_in = |dir: &VolumePath| {
                 let mut moved = dir.names();
                 moved.extend_from_slice(&names[depth..]);
                 VolumePath::from_names(&moved)
             };
-            let is_directory = file.is_dir();
+            let is_directory = directory.is_some();
             let [past, now] = self.read_hidden(present)?;
             // The directory takes its own ignore files along, and only the past has those at the old path.
-            if now.hides(&file.path, is_directory)?
+            if now.hides(&now_at, is_directory)?
                 && !now.hides(&place_in(path), is_directory)?
                 && !past.hides(&place_in(former_dir), is_directory)?
             {
                 return Ok(true);
+            }
+
+            // A directory that was moved here has brought files that have not changed themselves.
+            if let Some(directory) = directory {
+                let ids = present.directory_ids(directory)?;
+                let at = present.reader.at;
+                for entry in visible::list(at.src, at.state, &ids)? {
+                    let is_directory = entry.content().0 == FileKind::Dir;
+                    unchecked.push((now_at.join(&entry.name), is_directory.then(|| entry.id())));
+                }
             }
         }
         Ok(false)
