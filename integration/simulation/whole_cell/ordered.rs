@@ -152,6 +152,14 @@ fn has_healthy_majority(cell: &Cell, node: Node) -> bool {
     let is_limited = cell.may_be_protected() || cell.may_have_full_quota();
     let report = cell.run(node, &["order", "--json"]).json();
     let voters = items(&report["voters"]);
+    // After a departure, the report also lists the nodes that are to fill the seats. Until they have, a restored node
+    // can be the only voter, which then needs `cellfs order --recover`.
+    let members = cell.members();
+    let has_departures = cell.machines.len() > members.len();
+    if has_departures && members.iter().any(|member| lacks_its_vote(cell, *member)) {
+        return false;
+    }
+
     let is_healthy =
         |member: &Node| !cell.simulation().is_full(*member) && !lacks_its_vote(cell, *member);
     let reachable = cell.reachable_from(node).into_iter().filter(is_healthy);
