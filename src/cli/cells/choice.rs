@@ -24,11 +24,12 @@ use crate::cli::volume_paths::{follow_directory_links, follow_folder_link};
 const PATH_ARGUMENTS: [&str; 4] = ["path", "below", "words", "content"];
 
 /// The commands that can give access or destroy something.
-const GRANTING_OR_DESTROYING: [&str; 22] = [
+const GRANTING_OR_DESTROYING: [&str; 23] = [
     "invite",
     "share",
     "web",
     "restore",
+    "undo",
     "resolve",
     "space remove",
     "node admit",

@@ -6,7 +6,7 @@ use cellfs_control::failure::CommandError;
 
 const PROGRAM: &str = "cellfs ";
 /// The commands that ask a node, and that messages name.
-const COMMANDS: [&str; 28] = [
+const COMMANDS: [&str; 29] = [
     "config",
     "conflicts",
     "copies",
@@ -33,6 +33,7 @@ const COMMANDS: [&str; 28] = [
     "sync",
     "token",
     "umount",
+    "undo",
     "volume",
     "web",
 ];
