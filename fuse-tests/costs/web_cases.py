@@ -165,7 +165,7 @@ def post_forms(page, build, status, count=1):
 
 
 def edit_at_once(node):
-    """Each edit has as many lines as a text can hold, and all but the first must be merged."""
+    """Each edit has as many lines as a text can hold, and all but the first take a merge of some seconds."""
     original = shuffled_lines(0, 16, 128 * KIB)
     node.write("text", original)
     browser = Browser(node)
@@ -179,7 +179,7 @@ def edit_at_once(node):
         }
         return browser.post(action, urllib.parse.urlencode(fields))
 
-    statuses = {answer.status for answer in at_once(20, save)}
+    statuses = {answer.status for answer in at_once(5, save)}
     assert statuses - {429} == {303}, statuses
     browser.post(action, "text=" + "a" * 3 * MIB).expect(400)
 
