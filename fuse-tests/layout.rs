@@ -153,7 +153,7 @@ fn a_lost_owner_blocks_no_level_and_brings_no_deleted_object_back() {
         refused(
             &a,
             &["sync", "--on", "2", "--timeout", "2s", "--volume", "cell"],
-            "1 of",
+            "of 2 nodes",
         );
         b.cli(&["replicas", "--heal-after", "1s"]);
         sync.join().expect("reached");
