@@ -64,12 +64,18 @@ fn a_joining_machine_downloads_only_the_large_content_that_it_lacks() {
 
     // The other file arrives although nobody reads it.
     a.cli(&["sync"]);
-    let status = harness::ask_status(&state).expect("a status");
-    let downloaded = status.transfer.expect("a download").bytes_done;
-    assert!((5 << 20..6 << 20).contains(&downloaded), "{downloaded}");
     let sums = sh(a.dir(), "cksum *");
     a.stop();
     assert_eq!(sh(&dir, "cksum *"), sums);
+
+    // The status follows the transfers with a delay.
+    let count_downloaded = || {
+        let status = harness::ask_status(&state).expect("a status");
+        status.transfer.map_or(0, |transfer| transfer.bytes_done)
+    };
+    let describe = || count_downloaded().to_string();
+    harness::wait_until(SOON, || count_downloaded() >= 5 << 20, describe);
+    assert!(count_downloaded() < 6 << 20, "{}", describe());
 }
 
 #[needs::fuse]
@@ -79,7 +85,7 @@ fn a_foreground_node_downloads_nothing_that_it_adopts() {
     let a = lab.first("n1");
     a.cli(&["volume", "convert", "--media", "--volume", "cell"]);
     let make = "head -c 9M /dev/urandom > film; head -c 300K /dev/urandom > photo.jpg
-                truncate -s 6M sparse; echo end >> sparse";
+                echo end | dd of=sparse bs=1M seek=6";
     sh(a.dir(), make);
     a.wait_committed();
     sh(&lab.path(""), "cp n1.mnt/film before-the-edit");
@@ -94,7 +100,9 @@ fn a_foreground_node_downloads_nothing_that_it_adopts() {
     a.wait_for("own", "own\n");
     wait_for_downloads(&b);
     sh(&lab.path(""), "diff -r n1.mnt n2.mnt");
-    assert_eq!(downloaded_bytes(&b), 0);
+    // A commit can catch a file while it is being written. No original has that version, so its last chunk travels.
+    let downloaded = downloaded_bytes(&b);
+    assert!(downloaded < 200 << 10, "{downloaded}");
 }
 
 #[needs::fuse]
