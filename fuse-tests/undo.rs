@@ -390,13 +390,19 @@ fn a_repository_goes_back_whole_or_not_at_all() {
     );
     cell.end_burst(a);
     let mistake = cell.change(b, "cd r; echo 2 > f; git commit -qam second");
-    let later = cell.change(a, "cd r; echo 3 > g; git commit -qam third");
+    let earlier = list_ids(a, "a");
+    cell.change(a, "cd r; echo 3 > g; git commit -qam third");
+    // On a busy machine, git can pause long enough for a second entry.
+    let mut later = list_ids(a, "a");
+    later.retain(|id| !earlier.contains(id));
 
     let before = read_tree(b);
     undo(b, &mistake, &["r/.git not-whole", "r/f not-whole"]);
     assert_eq!(read_tree(b), before);
 
-    undo(b, &later, &[]);
+    for entry in &later {
+        undo(b, entry, &[]);
+    }
     undo(b, &mistake, &[]);
     let state = "git log --format=%s; git status --short; cat f g";
     assert_eq!(sh(&b.at("r"), state).trim(), "first\n1\n1");
