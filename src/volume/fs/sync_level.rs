@@ -3,6 +3,7 @@
 //! Rules are read through the inode table, so a `.gitattributes` applies as soon as it is written.
 //! Threads: the lookup runs on the adapter's threads, and the wait on a thread that may block.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use cellfs_base::consistency::ConsistencyLevel;
@@ -14,11 +15,12 @@ use cellfs_model::merge_drivers::attributes::{FILE_NAME, GitAttributesFile};
 use cellfs_model::record::model::FileKind;
 
 use super::{FsResult, VolumeFs};
+use crate::Volume;
 use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
 use crate::history::path_levels::{has_level_rule, level_in};
 use crate::history::paths::ViewPathResolver;
-use crate::inodes::inode::{ChildEntry, InodeNumber, ROOT_INO, VolumeInode};
+use crate::inodes::inode::{InodeNumber, ROOT_INO, VolumeInode};
 
 /// An `fsync` that has yet to reach other nodes.
 #[derive(Debug)]
@@ -32,11 +34,19 @@ pub struct PendingSync {
     arrivals: Vec<ArrivedEntry>,
 }
 
+/// Counts as a lookup, so that the inode stays until the wait ends.
 #[derive(Debug)]
 struct ArrivedEntry {
+    volume: Arc<Volume>,
     ino: InodeNumber,
     is_dir: bool,
     levels: Vec<ConsistencyLevel>,
+}
+
+impl Drop for ArrivedEntry {
+    fn drop(&mut self) {
+        self.volume.lock().forget(self.ino, 1);
+    }
 }
 
 /// What gives the entries of one directory their levels.
@@ -98,7 +108,7 @@ impl VolumeFs {
             let rules = self.read_level_rules(dir, mount_level)?;
             add_level(&mut sync.levels, rules.level_of(name));
             if sync.is_dir && (mount_level.waits() || has_level_rule(&rules.files)) {
-                sync.arrivals.extend(self.list_arrivals(&sync, &rules));
+                sync.arrivals.extend(self.list_arrivals(&sync, &rules)?);
             }
         }
         Ok(Some(sync).filter(|sync| !sync.levels.is_empty() || !sync.arrivals.is_empty()))
@@ -155,17 +165,10 @@ impl VolumeFs {
     }
 
     /// Lists the arrivals in a directory that have a level, or whose directory has one. The others need no confirmation.
-    fn list_arrivals(&self, sync: &PendingSync, rules: &LevelRules) -> Vec<ArrivedEntry> {
+    fn list_arrivals(&self, sync: &PendingSync, rules: &LevelRules) -> FsResult<Vec<ArrivedEntry>> {
         let mut table = self.volume.lock();
-        let dir = table.inodes.get(&sync.ino);
-        let mut unconfirmed = Vec::new();
-        for (name, child) in dir.iter().flat_map(|dir| &dir.children) {
-            if let ChildEntry::Bound { ino, .. } = child
-                && table.inodes.get(ino).is_some_and(|new| new.is_unconfirmed)
-            {
-                unconfirmed.push((*ino, name.clone()));
-            }
-        }
+        let has_level = |name: &EntryName| !sync.levels.is_empty() || rules.level_of(name).waits();
+        let unconfirmed = table.list_arrivals(self.volume.cx(), sync.ino, has_level)?;
 
         let mut arrivals = Vec::new();
         for (ino, name) in unconfirmed {
@@ -178,15 +181,17 @@ impl VolumeFs {
                 // Another name of the file may have a level.
                 inode.is_unconfirmed = inode.has_other_names();
             } else {
+                inode.lookups += 1;
                 let is_dir = inode.kind == FileKind::Dir;
                 arrivals.push(ArrivedEntry {
+                    volume: self.volume.clone(),
                     ino,
                     is_dir,
                     levels,
                 });
             }
         }
-        arrivals
+        Ok(arrivals)
     }
 
     /// Commits the synced writes, and waits until enough nodes have them on disk.
@@ -273,5 +278,12 @@ impl VolumeFs {
             }
         }
         Ok(paths.into_iter().next())
+    }
+}
+
+#[cfg(test)]
+impl PendingSync {
+    pub(super) fn list_arrived_inodes(&self) -> Vec<InodeNumber> {
+        self.arrivals.iter().map(|arrival| arrival.ino).collect()
     }
 }

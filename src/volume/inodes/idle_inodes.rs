@@ -4,8 +4,8 @@
 //! least recently. The kernel only gets a hint, and keeps each inode that anything uses. Threads: any, under the lock of
 //! the inode table.
 
+use cellfs_base::memory_budget;
 use cellfs_base::thresholds::Thresholds;
-use cellfs_base::{clock, memory_budget};
 use cellfs_model::record::model::FileKind;
 
 use super::inode::{InodeNumber, ROOT_INO, VolumeInode};
@@ -14,18 +14,13 @@ use super::inode_table::InodeTable;
 /// A release reads the whole table, so it waits until the excess has grown by this fraction of the table.
 const EXCESS_DIVISOR: usize = 16;
 
-/// A program that has renamed a file into place is expected to sync its directory within this time.
-const DIRECTORY_SYNC_NS: i64 = 10_000_000_000;
-
 /// Returns whether a program relies on something that only the inode has.
-fn has_own_state(inode: &VolumeInode, now: i64) -> bool {
-    let awaits_sync =
-        inode.is_unconfirmed && now.saturating_sub(inode.attr.ctime) < DIRECTORY_SYNC_NS;
+fn has_own_state(inode: &VolumeInode) -> bool {
     let has_reservation = inode
         .data
         .overlay()
         .is_some_and(|file| file.has_reservation());
-    awaits_sync || has_reservation || inode.local_index().is_some()
+    has_reservation || inode.local_index().is_some()
 }
 
 /// Decides from a number of inodes when a release is due.
@@ -108,18 +103,14 @@ impl InodeTable {
     }
 
     fn list_closed_inodes(&self) -> impl Iterator<Item = &VolumeInode> {
-        let now = clock::now_ns();
-        self.inodes.values().filter(move |inode| {
+        self.inodes.values().filter(|inode| {
             let is_leaf = inode.children.is_empty() && inode.ino != ROOT_INO;
-            is_leaf && inode.opens == 0 && !self.is_dirty(inode.ino) && !has_own_state(inode, now)
+            is_leaf && inode.opens == 0 && !self.is_dirty(inode.ino) && !has_own_state(inode)
         })
     }
 
     fn take_oldest_inodes(&mut self, count: usize) -> Vec<InodeNumber> {
-        // The `fsync` of a directory finds its renamed files by their inodes, however late it comes.
-        let closed = self
-            .list_closed_inodes()
-            .filter(|inode| !inode.is_unconfirmed);
+        let closed = self.list_closed_inodes();
         let mut by_age = Vec::from_iter(closed.map(|inode| (inode.last_use, inode.ino)));
         if count < by_age.len() {
             by_age.select_nth_unstable(count);

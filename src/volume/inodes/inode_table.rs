@@ -128,6 +128,8 @@ pub struct InodeTable {
     pub(crate) tenures: super::name_tenures::NameTenures,
     /// Inodes forgotten by the kernel whose numbers or times cannot be derived from the view.
     pub(crate) forgotten: ForgottenInodes,
+    /// The directories in which an [unconfirmed](VolumeInode::is_unconfirmed) inode was forgotten.
+    pub(super) dirs_with_forgotten_arrivals: HashSet<FileId>,
     pub(crate) next_ino: InodeNumber,
     pub(crate) growth: GrowthChecks,
     pub(super) releases: super::idle_inodes::InodeReleases,
@@ -169,6 +171,7 @@ impl InodeTable {
             vacated_paths: LruCache::new(VACATED_MAX),
             tenures: Default::default(),
             forgotten: ForgottenInodes::default(),
+            dirs_with_forgotten_arrivals: HashSet::new(),
             next_ino: FIRST_FRESH,
             growth: GrowthChecks::default(),
             previews: PreviewTable::default(),
@@ -358,6 +361,7 @@ impl InodeTable {
                 self.by_id.remove(&id);
             }
             self.save_forgotten(&gone);
+            self.note_forgotten_arrival(&gone);
             self.ordered.revoked.remove(&at);
             for o in &gone.other_names {
                 self.remove_child(o.dir, &o.name, at);

@@ -405,7 +405,9 @@ impl VolumeWorker<'_> {
 
 impl InodeTable {
     fn take_over(&mut self, inodes: Vec<VolumeInode>, head: InodeTableHeader) {
-        for i in inodes {
+        for mut i in inodes {
+            // The file of a restart does not say which new files were renamed.
+            i.note_new_name();
             if i.is_write_passthrough() {
                 self.uncommitted.begin_passthrough(i.ino);
             }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::path::VolumePath;
 use cellfs_base::thresholds::Thresholds;
 use cellfs_model::history::VolumeHistory;
@@ -325,20 +326,36 @@ fn the_inodes_beyond_a_share_are_the_least_recently_used_closed_ones() {
 }
 
 #[test]
-fn the_budget_spares_a_renamed_file_until_its_directory_is_synced() {
+fn the_sync_of_a_directory_covers_a_renamed_file_whose_inode_was_forgotten() {
     let dir = tempfile::tempdir().unwrap();
     let volume = volume(dir.path(), 1);
     let kernel = Arc::new(ReleaseRecorder::default());
     volume.watch(2, kernel.clone());
     let folder = fs(&volume);
-    put(&folder, "plain", "small");
-    put(&folder, "draft", "small");
-    rename(&folder, "draft", "renamed");
+    put(&folder, ".gitattributes", "*.db level=all\n");
+    for name in ["accounts.db", "notes.txt"] {
+        put(&folder, "draft", name);
+        rename(&folder, "draft", name);
+    }
     volume.flush_all().unwrap();
-    let [plain, renamed] = ["plain", "renamed"].map(|name| walk(&folder, name));
-    // The rename was long ago.
-    volume.lock().inode_mut(renamed).unwrap().attr.ctime = 0;
+    let renamed = walk(&folder, "accounts.db");
 
     let _has_freed = volume.upkeep().release_idle_caches(0);
-    assert_eq!(*kernel.0.lock().unwrap(), [plain]);
+    let released = std::mem::take(&mut *kernel.0.lock().unwrap());
+    assert!(released.contains(&renamed));
+    for ino in released {
+        volume.lock().forget(ino, u64::MAX);
+    }
+    assert_eq!(volume.upkeep().count_inodes(), 1);
+
+    // A sync that has not reached its level leaves the file to the next one.
+    for _ in 0..2 {
+        let sync = folder.pending_sync(ROOT_INO, ConsistencyLevel::default());
+        let sync = sync.unwrap().expect("the file has a level");
+        assert_eq!(sync.list_arrived_inodes(), [renamed]);
+        volume.lock().drop_if_idle(renamed);
+        assert_eq!(volume.upkeep().count_inodes(), 2);
+        drop(sync);
+        assert_eq!(volume.upkeep().count_inodes(), 1);
+    }
 }
