@@ -156,7 +156,7 @@ impl LocalCell {
             let received = incoming::receive(repo, pack.as_slice()).expect("received");
             let removals = match to
                 .remover()
-                .screen_heads(&received.layered_over(repo), &want)
+                .screen_heads(&received.layered_over(&**repo), &want)
             {
                 Err(error @ VolumeError::Records(_)) => {
                     outcome = Err(error.to_string());
@@ -164,7 +164,9 @@ impl LocalCell {
                 }
                 removals => removals.map_err(|error| error.to_string())?,
             };
-            let admitted = received.admit_around(repo, &roots, &removals.objects, || Ok(()));
+            let slices = incoming::QuarantinedSlices::default();
+            let admitted =
+                received.admit_around(repo, slices, &roots, &removals.objects, || Ok(()));
             outcome = admitted.map(drop).map_err(|error| error.to_string());
             if outcome.is_ok() || removals.predates_cut {
                 break;

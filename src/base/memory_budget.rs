@@ -56,6 +56,12 @@ pub fn delta_base_bytes() -> usize {
     to_usize(bytes_of(2))
 }
 
+/// Returns the memory in which a running fetch keeps received objects, on top of the budget.
+#[must_use]
+pub fn fetch_bytes() -> usize {
+    to_usize(bytes_of(8))
+}
+
 /// The part of the budget that all caches of one kind share.
 #[derive(Debug)]
 pub struct CachePool {

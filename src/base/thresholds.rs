@@ -40,6 +40,8 @@ pub struct Thresholds {
     pub single_file_questions: usize,
     /// A volume asks the kernel to forget its closed large files once so many inodes have been added.
     pub idle_inodes: usize,
+    /// A long history travels in slices of about so many objects.
+    pub slice_objects: u64,
 }
 
 impl Default for Thresholds {
@@ -58,6 +60,7 @@ impl Default for Thresholds {
             landmark_generations: NonZeroU64::new(256).expect("256 is not zero"),
             single_file_questions: 200,
             idle_inodes: 2000,
+            slice_objects: 100_000,
         }
     }
 }

@@ -235,6 +235,12 @@ impl PeerNetwork {
         )
     }
 
+    /// Returns whether a member can send a long history in slices. In a large cell, this may dial the member.
+    pub async fn can_slice(&self, peer: NodeId) -> bool {
+        let link = demand::reach(&self.core, peer).await;
+        link.is_some_and(|link| link.can_slice)
+    }
+
     /// Returns whether a member has a link, and knows neither ordered directories nor limits of volumes.
     #[must_use]
     pub fn is_linked_to_older_release(&self, peer: NodeId) -> bool {

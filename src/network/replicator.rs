@@ -9,6 +9,7 @@
 pub mod cover;
 pub mod exchange;
 pub mod machine;
+pub mod slicing;
 pub mod stream;
 mod volume_heads;
 

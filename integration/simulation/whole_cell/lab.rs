@@ -100,6 +100,7 @@ fn draw_thresholds(rng: &mut Rng) -> Thresholds {
         single_file_questions: [0, 0, usual.single_file_questions][rng.usize(..3)],
         idle_inodes: usual.idle_inodes,
         in_place_bytes: 0,
+        slice_objects: [1, 40, usual.slice_objects][rng.usize(..3)],
     }
 }
 

@@ -150,6 +150,10 @@ impl HaveSet {
         }
     }
 
+    pub(super) fn head_ids(&self) -> Vec<Oid> {
+        self.heads.iter().copied().map(Oid::from).collect()
+    }
+
     /// Returns a copy with only the heads, or `None` if `seen` is already empty. The fallback for
     /// when two commits share a dot, or a head overstates its history.
     #[must_use]
@@ -169,7 +173,7 @@ pub fn oid_to_bytes(id: &Oid) -> [u8; 20] {
 
 /// Returns the commits where the history of `want` reaches the commits in `seen`. The requester
 /// may have removed the commits before a cut, so those do not count.
-fn common_ancestors(
+pub(super) fn common_ancestors(
     held: &dyn ObjectStore,
     want: &[Oid],
     seen: &[(BranchId, u64)],
@@ -221,22 +225,31 @@ pub fn list_missing(
     have: &HaveSet,
     is_withheld: &dyn Fn(&Oid) -> bool,
 ) -> Result<MissingObjects, IncomingError> {
-    let with_refs = |ids: &[Oid]| -> Vec<Oid> {
-        let here = filter_present(held, ids).into_iter();
-        let commits = here.filter_map(|id| commit::decode(held, &id).ok());
-        let values = commits.filter_map(|c| c.state.ref_values(RecordStore::new(held, cache)).ok());
-        ids.iter().copied().chain(values.flatten()).collect()
-    };
-    let mut bases: Vec<Oid> = have.heads.iter().map(|h| Oid::from(*h)).collect();
-    let states = want
-        .iter()
-        .chain(&bases)
-        .filter_map(|id| commit::state_of(held, id).ok());
-    let removals = HistoryRemovals::read(held, states.map(|state| state.refs)).unwrap_or_default();
+    let removals = read_removals(held, want, have);
+    let mut bases = have.head_ids();
     bases.extend(common_ancestors(held, want, &have.seen, &removals));
-    let want = with_refs(want);
-    let bases = with_refs(&bases);
+    let want = with_ref_values(held, cache, want);
+    let bases = with_ref_values(held, cache, &bases);
     incoming::list_to_send(held, &want, &bases, &removals.objects, is_withheld)
+}
+
+/// Reads the cuts and purges that either side is known to have.
+pub(super) fn read_removals(
+    held: &dyn ObjectStore,
+    want: &[Oid],
+    have: &HaveSet,
+) -> HistoryRemovals {
+    let heads = want.iter().copied().chain(have.head_ids());
+    let states = heads.filter_map(|id| commit::state_of(held, &id).ok());
+    HistoryRemovals::read(held, states.map(|state| state.refs)).unwrap_or_default()
+}
+
+/// Returns commits together with the targets of their branches and tags.
+pub(super) fn with_ref_values(held: &dyn ObjectStore, cache: &TrieCache, ids: &[Oid]) -> Vec<Oid> {
+    let here = filter_present(held, ids).into_iter();
+    let commits = here.filter_map(|id| commit::decode(held, &id).ok());
+    let values = commits.filter_map(|c| c.state.ref_values(RecordStore::new(held, cache)).ok());
+    ids.iter().copied().chain(values.flatten()).collect()
 }
 
 #[cfg(test)]

@@ -257,11 +257,13 @@ pub enum StreamError {
 }
 
 /// Receives the records that follow `header` into `spool`, and all objects of the plan into quarantine.
+/// `held` has the objects of `repo` and of the earlier slices.
 ///
 /// # Errors
 /// See [`StreamError`].
 pub fn receive(
     repo: &BareRepo,
+    held: &dyn ObjectStore,
     header: &StreamHeader,
     from: impl Read,
     spool: &mut FetchSpool,
@@ -278,7 +280,7 @@ pub fn receive(
     let mut records = BufReader::with_capacity(BUFFER_BYTES, begun_record.chain(&mut arriving));
     // Decoding all records again after each interruption could take longer than the link is up.
     let outcome = if header.start == StreamPosition::default() {
-        quarantine(repo, header.count, &mut records, progress).map(Some)
+        quarantine(repo, held, header.count, &mut records, progress).map(Some)
     } else {
         (header.start.records..header.count)
             .try_for_each(|_| record::skip(&mut records).inspect(|()| progress.count_object()))
@@ -291,7 +293,7 @@ pub fn receive(
             let mut all = BufReader::with_capacity(BUFFER_BYTES, spool.read_all().map_err(disk)?);
             // The objects have been counted on their arrival.
             let uncounted = PackProgress::default();
-            Ok(quarantine(repo, header.count, &mut all, &uncounted)?)
+            Ok(quarantine(repo, held, header.count, &mut all, &uncounted)?)
         }
         (Err(IncomingError::Io(error)), true) => Err(StreamError::Interrupted(error)),
         (Err(error), _) => Err(error.into()),

@@ -84,6 +84,8 @@ pub enum RequestKind {
     ExpiredCommits = question(31, 1),
     /// The git objects behind heads, with deltas and compression, from any position.
     ObjectStream = byte(32),
+    /// The next slice of a long history, or else the same as [`Self::ObjectStream`].
+    ObjectSlice = byte(41),
     /// The rest of a chunk, which may be compressed.
     ChunkRest = byte(33),
     /// The continuation of a stream of git objects.

@@ -6,6 +6,8 @@ mod fetch;
 mod fetch_handle;
 mod lag;
 mod pacing;
+mod peer_fetch;
+mod plans;
 mod previews;
 pub mod reports;
 mod room;

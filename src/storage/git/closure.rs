@@ -14,7 +14,8 @@ use std::sync::Arc;
 use self::commit_walk::MissingCommitWalk;
 pub use self::similar::find_similar;
 use self::similar::{DEPTH_MAX, FILES_PER_DIRECTORY_MAX, SavedFile};
-pub use self::verify::{verify, verify_around};
+pub use self::verify::verify;
+pub(super) use self::verify::{ClosureGaps, find_gaps};
 use cellfs_base::id::Oid;
 
 use super::id_filter::IdFilter;

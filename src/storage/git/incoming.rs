@@ -5,6 +5,7 @@
 //! checksum is rejected.
 
 mod builder;
+mod slices;
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -16,6 +17,7 @@ use gix_hash::Kind::Sha1;
 use gix_pack::data::Entry;
 
 pub use self::builder::QuarantineBuilder;
+pub use self::slices::QuarantinedSlices;
 use super::batch::{BatchedObject, ObjectBatch, ObjectForm};
 use super::check;
 use super::closure::{self, MissingObjects, verify};
@@ -450,24 +452,27 @@ impl QuarantinedPack {
         want: &[Oid],
         sync_existing: impl FnOnce() -> io::Result<()>,
     ) -> Result<(), IncomingError> {
-        self.admit_around(repo, want, &RemovedObjects::default(), sync_existing)
+        let slices = QuarantinedSlices::default();
+        let removed = RemovedObjects::default();
+        self.admit_around(repo, slices, want, &removed, sync_existing)
     }
 
-    /// Like [`Self::admit`], for a history with removals.
+    /// Like [`Self::admit`], for a history with removals whose older part may be in `slices`.
     ///
     /// # Errors
     /// See [`Self::admit`].
     pub fn admit_around(
         self,
         repo: &BareRepo,
+        slices: QuarantinedSlices,
         want: &[Oid],
         removed: &RemovedObjects,
         sync_existing: impl FnOnce() -> io::Result<()>,
     ) -> Result<(), IncomingError> {
-        let with = self.layered_over(repo);
-        let shallow = closure::verify_around(&with, repo, want, &self.ids, removed)?;
+        let shallow = slices.verify_with_last(repo, &self, want, removed)?;
         sync_existing()?;
         repo.add_shallow(shallow)?;
+        slices.move_into(repo)?;
         let prune_count = repo.prune_count();
         repo.install(self.pack.index_and_sync()?)?;
         // The merge reads these next, and the next fetch needs the trees as its bases.
@@ -479,14 +484,14 @@ impl QuarantinedPack {
         Ok(())
     }
 
-    /// Returns a view of the received objects layered over `repo`.
+    /// Returns a view of the received objects layered over `held`.
     #[must_use]
-    pub fn layered_over<'a>(&'a self, repo: &'a BareRepo) -> QuarantineView<'a> {
+    pub fn layered_over<'a>(&'a self, held: &'a dyn ObjectStore) -> QuarantineView<'a> {
         QuarantineView {
             ids: &self.ids,
             objects: &self.structure,
             pack: Some(self),
-            held: repo,
+            held,
         }
     }
 }

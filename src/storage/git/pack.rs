@@ -30,6 +30,7 @@ pub(super) use self::entry::{append_entry, compress, with_inflater};
 use cellfs_base::bytes_lru::BytesLru;
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::ignore_not_found;
+use cellfs_base::memory_budget::fetch_bytes;
 use cellfs_base::sync::lock;
 
 use super::inflater::InflatingReader;
@@ -41,9 +42,6 @@ pub(super) const HEADER_BYTES: u64 = 12;
 const DELTA_DEPTH_MAX: u8 = 32;
 /// A smaller object is read faster whole, and a delta would save little.
 const DELTA_OBJECT_BYTES_MIN: usize = 1024;
-
-/// The memory for the objects that were read back from a received pack, which are the bases of the next ones.
-const READ_BACK_BYTES_MAX: usize = 16 << 20;
 
 /// Makes temporary file names unique among concurrent writers.
 static SERIAL: AtomicU64 = AtomicU64::new(0);
@@ -86,7 +84,7 @@ impl Default for DeltaEntries {
     fn default() -> Self {
         Self {
             by_offset: HashMap::new(),
-            recent: Mutex::new(BytesLru::new(READ_BACK_BYTES_MAX)),
+            recent: Mutex::new(BytesLru::new(fetch_bytes() / 4)),
         }
     }
 }
@@ -382,6 +380,11 @@ impl SyncedPack {
         self.entries.iter().map(|e| (e.id, e.offset))
     }
 
+    /// Returns the name that the installed pack has, without its extension.
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Returns the temporary path of the pack.
     #[must_use]
     pub fn path(&self) -> &Path {
@@ -394,26 +397,34 @@ impl SyncedPack {
     /// Fails on I/O errors. The pack is then removed, because the directory entries may not be
     /// durable. A retry must write a new pack.
     pub fn install(self, pack_dir: &Path) -> io::Result<()> {
-        let to = |ext: &str| pack_dir.join(format!("{}.{ext}", self.name));
-        let pack = to("pack");
-        let idx = to("idx");
-        // An identical pack may already be installed and must survive a failure here.
-        let known = idx.exists();
-        let persist = |from: TempPath, to: &Path| from.persist(to).map_err(|e| e.error);
-        let done = File::open(pack_dir).and_then(|dir| {
-            persist(self.pack, &pack)?;
-            persist(self.idx, &idx)?;
-            dir.sync_all()
-        });
-        if done.is_err() && !known {
-            for path in [idx, pack] {
-                if let Err(e) = remove(&path) {
-                    tracing::warn!(path = %path.display(), error = %e, "cannot remove a pack that may not be durable");
-                }
+        move_pack(self.pack, self.idx, &self.name, pack_dir)
+    }
+}
+
+/// Durably moves a synced pack and its index into `pack_dir`. After a failure, neither directory has them.
+pub(super) fn move_pack(
+    pack: TempPath,
+    index: TempPath,
+    name: &str,
+    pack_dir: &Path,
+) -> io::Result<()> {
+    let to = |extension: &str| pack_dir.join(format!("{name}.{extension}"));
+    // An identical pack may already be installed and must survive a failure here.
+    let known = to("idx").exists();
+    let persist = |from: TempPath, to: &Path| from.persist(to).map_err(|e| e.error);
+    let done = File::open(pack_dir).and_then(|dir| {
+        persist(pack, &to("pack"))?;
+        persist(index, &to("idx"))?;
+        dir.sync_all()
+    });
+    if done.is_err() && !known {
+        for path in [to("idx"), to("pack")] {
+            if let Err(e) = remove(&path) {
+                tracing::warn!(path = %path.display(), error = %e, "cannot remove a pack that may not be durable");
             }
         }
-        done
     }
+    done
 }
 
 /// Reads a file from an offset without moving the shared file position.

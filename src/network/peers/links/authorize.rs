@@ -6,7 +6,7 @@ use cellfs_base::clock;
 
 use super::hello::{
     CompletedHandshake, HandshakeError, HelloMessage, ORDERING_MARK, PACKED_MARK, PeerHandshake,
-    RESUME_MARK, ROUTES_MARK, SCALABLE_MARK, check_membership,
+    RESUME_MARK, ROUTES_MARK, SCALABLE_MARK, SLICES_MARK, check_membership,
 };
 use super::merge_rules;
 use crate::peers::connections::transport::QuicConnection;
@@ -30,7 +30,13 @@ impl PeerContext {
 
     fn own_hello(&self) -> HelloMessage {
         let mut addrs = self.own_addrs();
-        addrs.extend([SCALABLE_MARK, RESUME_MARK, ROUTES_MARK, PACKED_MARK]);
+        addrs.extend([
+            SCALABLE_MARK,
+            RESUME_MARK,
+            ROUTES_MARK,
+            PACKED_MARK,
+            SLICES_MARK,
+        ]);
         addrs.extend(self.config.rule_marks());
         addrs.extend(self.config.knows_ordering.then_some(ORDERING_MARK));
         self.with_log(|log| HelloMessage {

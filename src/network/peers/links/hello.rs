@@ -40,6 +40,9 @@ pub(crate) const ORDERING_MARK: SocketAddr =
 /// Like [`SCALABLE_MARK`]; says that the sender takes objects as the zlib streams of their packs.
 pub(crate) const PACKED_MARK: SocketAddr =
     SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 7), 0));
+/// Like [`SCALABLE_MARK`]; says that the sender can send a long history in slices.
+pub(crate) const SLICES_MARK: SocketAddr =
+    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 8), 0));
 /// Start of every first frame.
 const MAGIC: [u8; 6] = *b"cellfs";
 
@@ -97,6 +100,8 @@ pub(crate) struct CompletedHandshake {
     pub(crate) knows_ordering: bool,
     /// Whether the hello had the [`PACKED_MARK`].
     pub(crate) takes_packed: bool,
+    /// Whether the hello had the [`SLICES_MARK`].
+    pub(crate) can_slice: bool,
     pub(crate) control: LinkControlStream,
 }
 
@@ -249,6 +254,7 @@ fn complete_handshake(
     let knows_routes = hello.addrs.contains(&ROUTES_MARK);
     let takes_packed = hello.addrs.contains(&PACKED_MARK);
     let knows_ordering = hello.addrs.contains(&ORDERING_MARK);
+    let can_slice = hello.addrs.contains(&SLICES_MARK);
     hello.addrs.truncate(ADDRS_MAX);
     let printable = hello.release.chars().filter(|c| !c.is_control());
     hello.release = printable.take(40).collect();
@@ -260,6 +266,7 @@ fn complete_handshake(
         knows_routes,
         knows_ordering,
         takes_packed,
+        can_slice,
         control,
     }
 }

@@ -84,6 +84,8 @@ pub(crate) struct PeerLink {
     pub(crate) knows_ordering: bool,
     /// Whether the member takes objects as the zlib streams of their packs.
     pub(crate) takes_packed: bool,
+    /// Whether the peer can send a long history in slices.
+    pub(crate) can_slice: bool,
     pub(crate) observed: Mutex<ObservedAddrs>,
     pub(crate) usage: Arc<LinkUsage>,
     pub(crate) throttle: LinkThrottle,
@@ -137,6 +139,7 @@ impl PeerLink {
             knows_routes: handshake.knows_routes,
             knows_ordering: handshake.knows_ordering,
             takes_packed: handshake.takes_packed,
+            can_slice: handshake.can_slice,
             observed: Mutex::default(),
             usage: LinkUsage::new(),
             bulk: Arc::default(),

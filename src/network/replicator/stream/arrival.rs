@@ -47,6 +47,7 @@ impl ReceivedObjects {
 /// Reads `count` records.
 pub(super) fn quarantine(
     repo: &BareRepo,
+    held: &dyn ObjectStore,
     count: u32,
     records: &mut impl Read,
     progress: &PackProgress,
@@ -62,7 +63,7 @@ pub(super) fn quarantine(
         if left == 0 {
             return Ok(ReceivedObjects::InMemory(first, count));
         }
-        let added = read_into_memory(repo, records, &mut first)?;
+        let added = read_into_memory(held, records, &mut first)?;
         encoded_bytes += added.encoded_len();
         bytes += added.object.data.len();
         left -= 1;
@@ -73,7 +74,7 @@ pub(super) fn quarantine(
     for _ in 0..left {
         let record = record::decode(records, |base| match base {
             DeltaBase::Earlier(distance) => builder.earlier(distance),
-            DeltaBase::Held(id) => Ok(repo.find(&id)?.ok_or(ObjectError::Missing(id))?.data),
+            DeltaBase::Held(id) => Ok(held.find(&id)?.ok_or(ObjectError::Missing(id))?.data),
         })?;
         // A pack must contain the bases of its deltas.
         let delta = match &record.base {
@@ -91,7 +92,7 @@ pub(super) fn quarantine(
 }
 
 fn read_into_memory<'a>(
-    repo: &BareRepo,
+    held: &dyn ObjectStore,
     records: &mut impl Read,
     objects: &'a mut InMemoryPack,
 ) -> Result<&'a BatchedObject, IncomingError> {
@@ -108,7 +109,7 @@ fn read_into_memory<'a>(
                 let earlier = objects.earlier(distance).ok_or_else(no_base)?;
                 (earlier.id, earlier.object.clone())
             }
-            DeltaBase::Held(id) => (id, repo.find(&id)?.ok_or(ObjectError::Missing(id))?),
+            DeltaBase::Held(id) => (id, held.find(&id)?.ok_or(ObjectError::Missing(id))?),
         };
         found_base = base.kind.is_tree().then_some((id, base.data.len()));
         Ok(base.data)

@@ -138,7 +138,7 @@ pub fn check_stream(mut bytes: &[u8]) -> bool {
     RECEIVER.with(|ReceivingRepo { repo, .. }| {
         let mut spool = FetchSpool::new(&repo.unfinished_dir(), fetch);
         let progress = PackProgress::default();
-        let received = receive(repo, &header, frame.as_slice(), &mut spool, &progress);
+        let received = receive(repo, repo, &header, frame.as_slice(), &mut spool, &progress);
         spool.discard();
         let checked = received.map(|objects| assert_readable(repo, objects));
         checked.is_ok()

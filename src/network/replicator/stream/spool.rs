@@ -4,8 +4,11 @@
 //! `u32`, the value itself in postcard, and the records. A fetch that ends within a moment writes no file. Spools are
 //! not synced: after a power loss, a damaged spool fails the checks and is removed.
 //!
+//! The spool of a long history has the records of one slice. A directory beside the file has the earlier slices.
+//!
 //! Invariant: the user of a spool holds a lease of the repository, and a lock on the file.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -14,7 +17,8 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::format;
 use cellfs_base::id::NodeId;
-use cellfs_storage::git::incoming::PackProgress;
+use cellfs_base::io_error::ignore_not_found;
+use cellfs_storage::git::incoming::{PackProgress, QuarantinedSlices};
 use serde::{Deserialize, Serialize};
 
 use super::{ResumePoint, StreamHeader, StreamPosition, record};
@@ -27,6 +31,7 @@ const UNSAVED_BYTES_MAX: usize = 8 << 20;
 /// The spools of a volume. Members with different commits make different plans.
 const SPOOLS_MAX: usize = 4;
 const FETCH_BYTES_MAX: u32 = 4 << 20;
+const SLICES_EXTENSION: &str = "slices";
 
 /// The request that a spool belongs to. A repetition of the request gives the same plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,21 +65,31 @@ pub struct FetchSpool {
     saved_at: Instant,
 }
 
-/// Lists the spools in a directory, the largest first.
+/// Lists the spools in a directory: first those with slices, and otherwise the largest first.
 #[must_use]
 pub fn list(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut all: Vec<_> = entries
-        .filter_map(|entry| Some((entry.metadata().ok()?.len(), entry.path())))
-        .collect();
+    // Slices whose spool is gone are listed too, so that the attempt to open the spool removes them.
+    let mut sizes = BTreeMap::<PathBuf, u64>::new();
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let Ok(metadata) = entry.metadata() else {
+            continue;
+        };
+        let len = if metadata.is_dir() {
+            u64::MAX
+        } else {
+            metadata.len()
+        };
+        let size = sizes.entry(entry.path().with_extension("")).or_default();
+        *size = len.max(*size);
+    }
+    let mut all = Vec::from_iter(sizes.into_iter().map(|(path, size)| (size, path)));
     all.sort_unstable();
     all.into_iter().rev().map(|(_, path)| path).collect()
 }
 
 fn remove(path: &Path) {
-    if let Err(error) = fs::remove_file(path)
-        && error.kind() != io::ErrorKind::NotFound
-    {
+    let slices = ignore_not_found(fs::remove_dir_all(path.with_extension(SLICES_EXTENSION)));
+    if let Err(error) = slices.and(ignore_not_found(fs::remove_file(path))) {
         tracing::warn!(path = %path.display(), %error, "cannot remove an unfinished fetch");
     }
 }
@@ -178,6 +193,32 @@ impl FetchSpool {
         })
     }
 
+    /// Opens the slices that have arrived before the records of this spool.
+    ///
+    /// # Errors
+    /// See [`QuarantinedSlices::open`].
+    pub fn open_slices(&self) -> io::Result<QuarantinedSlices> {
+        QuarantinedSlices::open(&self.path.with_extension(SLICES_EXTENSION))
+    }
+
+    /// Drops the records, and awaits those of another plan. The spool has a file afterwards.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn begin_plan(&mut self, plan: [u8; 16]) -> io::Result<()> {
+        self.fetch.plan = plan;
+        self.position = StreamPosition::default();
+        self.unsaved.clear();
+        let file = match self.file.take() {
+            Some(file) => file,
+            None => self.create_file()?,
+        };
+        file.set_len(self.records_start)?;
+        self.write_head(&file)?;
+        self.file = Some(file);
+        Ok(())
+    }
+
     /// Prepares for the records that follow `header`. Returns the spooled part of the first such record.
     pub(super) fn continue_at(&mut self, header: &StreamHeader) -> io::Result<impl Read + use<>> {
         let whole_records = StreamPosition {
@@ -223,6 +264,11 @@ impl FetchSpool {
         }
         let file = File::create_new(&self.path)?;
         file.lock()?;
+        self.write_head(&file)?;
+        Ok(file)
+    }
+
+    fn write_head(&mut self, file: &File) -> io::Result<()> {
         let fetch = postcard::to_stdvec(&self.fetch).map_err(io::Error::other)?;
         let len = u32::try_from(fetch.len()).map_err(io::Error::other)?;
         let head = [&[format::UNFINISHED][..], &len.to_le_bytes(), &fetch].concat();
@@ -230,7 +276,7 @@ impl FetchSpool {
         self.records_start = head.len() as u64;
         self.partial_start = head.len() as u64;
         self.end = self.records_start;
-        Ok(file)
+        Ok(())
     }
 
     fn save(&mut self) -> io::Result<()> {

@@ -84,6 +84,7 @@ impl TwoRepos {
         let mut spool = earlier.unwrap_or_else(|| FetchSpool::new(&dir, fetch));
         let received = receive(
             &self.receiver,
+            &self.receiver,
             &header,
             &body[..],
             &mut spool,

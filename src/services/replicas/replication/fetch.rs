@@ -1,12 +1,9 @@
-//! Fetches the git objects of announced heads from a peer.
+//! Gets the git objects of announced heads, from the announcements or from a peer, and reports a failure.
 //!
-//! A peer sends only the heads that it has, because no single peer may have every concurrent head.
-//! An interrupted fetch is finished first, even if newer heads are wanted by now.
 //! Invariant: received objects stay in quarantine until the closure is complete and every head
 //! matches its signed announcement.
 
 use std::io;
-use std::io::Read;
 use std::sync::Arc;
 
 use cellfs_base::disk_reserve::RoomUse;
@@ -17,27 +14,23 @@ use cellfs_base::stamp::Dot;
 use cellfs_base::tasks;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::lease::OrderedHead;
-use cellfs_network::replicator::exchange::{ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
+use cellfs_network::replicator::exchange::{ExchangeError, HaveSet, VerifiedHeads};
 use cellfs_network::replicator::machine::WantedHead;
-use cellfs_network::replicator::stream::spool::{FetchSpool, SpooledFetch};
-use cellfs_network::replicator::stream::{ReceivedObjects, StreamError, StreamHeader, spool};
-use cellfs_network::replicator::{HeadAnnouncement, exchange, stream};
+use cellfs_network::replicator::stream::spool::FetchSpool;
+use cellfs_network::replicator::stream::{StreamError, spool};
+use cellfs_network::replicator::{HeadAnnouncement, exchange};
 use cellfs_network::request::RequestError;
-use cellfs_storage::git::incoming;
-use cellfs_storage::git::incoming::{IncomingError, QuarantinedPack};
-use cellfs_storage::git::objects::{MemoryStore, ObjectError, ObjectStore};
+use cellfs_storage::git::incoming::IncomingError;
+use cellfs_storage::git::objects::{MemoryStore, ObjectStore};
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::history::chain::CommitStorage;
 use cellfs_volume::removal::ReceivedRemovals;
 use tokio::runtime::Handle;
-use tokio_util::io::SyncIoBridge;
 
 use super::ReplicationService;
-use super::fetch_handle::{FetchHandle, FetchReader};
-use super::room::RoomCheckingReader;
-use super::segments::SegmentInbox;
-use super::wire::{ClosureRequest, StreamRequest, StreamTerms, read_ids};
+use super::fetch_handle::FetchHandle;
+use super::peer_fetch::PeerFetch;
 use crate::blocking::Blocking;
 
 /// Why a fetch failed.
@@ -87,12 +80,12 @@ impl From<IncomingError> for FetchError {
 
 impl FetchError {
     /// Returns whether the connection has failed, so that a later fetch can go on from here.
-    fn is_interruption(&self) -> bool {
+    pub(super) fn is_interruption(&self) -> bool {
         matches!(self, Self::Io(_) | Self::Peer(_) | Self::GivenUp)
     }
 
     /// Returns whether the response lacked required objects.
-    fn is_incomplete_response(&self) -> bool {
+    pub(super) fn is_incomplete_response(&self) -> bool {
         let incomplete = matches!(self, Self::Incoming(IncomingError::Objects(_)));
         // The note of a cut is read before the closure is checked.
         let lacks_note = matches!(self, Self::Volume(VolumeError::Records(_)));
@@ -265,14 +258,14 @@ fn store_inline_pack(
 
 /// What becomes of fetched heads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FetchPurpose {
+pub(super) enum FetchPurpose {
     Admit,
     /// The heads are commits of an ordered directory, which count only once the voters have accepted them.
     Store,
 }
 
 impl FetchPurpose {
-    fn screen(
+    pub(super) fn screen(
         self,
         volume: &Volume,
         objects: &dyn ObjectStore,
@@ -345,269 +338,5 @@ impl ReplicationService {
         } else {
             Ok(())
         }
-    }
-}
-
-/// A fetch from one peer. Its methods block.
-struct PeerFetch {
-    purpose: FetchPurpose,
-    service: Arc<ReplicationService>,
-    volume: Arc<Volume>,
-    under_way: Arc<FetchHandle>,
-}
-
-impl PeerFetch {
-    /// Fetches the closure of the wanted heads and admits the heads.
-    fn run(&self, mut want: Vec<HeadAnnouncement>) -> Result<(), FetchError> {
-        let repo = self.volume.repo();
-        let peer = self.under_way.from;
-        let can_resume = self
-            .service
-            .members
-            .peers()
-            .is_some_and(|peers| peers.can_resume(peer));
-        for path in spool::list(&repo.unfinished_dir()) {
-            let _lease = repo.lease();
-            let Some(spool) = FetchSpool::open(&path) else {
-                continue;
-            };
-            let heads = spool.fetch.heads.clone();
-            // The heads of a member that was forgotten meanwhile may no longer count.
-            let is_valid = |announcement: &HeadAnnouncement| {
-                self.service.members.may_write(announcement.node) || want.contains(announcement)
-            };
-            if !heads.iter().all(is_valid)
-                || heads.iter().all(|head| repo.has(&head.id).unwrap_or(false))
-            {
-                spool.discard();
-            } else if can_resume {
-                match self.resume(spool) {
-                    Ok(()) => want.retain(|head| !heads.contains(head)),
-                    Err(error) if error.is_interruption() => return Err(error),
-                    Err(error) => tracing::debug!(%error, "cannot finish an earlier fetch"),
-                }
-                self.under_way.reset();
-            }
-            if want.is_empty() {
-                return Ok(());
-            }
-        }
-        let view = self.volume.view();
-        let have = HaveSet::new(view.heads.iter().map(|h| h.id), view.seen());
-        // Sequence numbers mislead the peer if two commits share a dot. Heads mislead the peer if it
-        // has not received the same cuts. A request that names less gets more.
-        let nothing = (!self.volume.removals()?.is_empty()).then(HaveSet::default);
-        let mut fallbacks = have.without_seen().into_iter().chain(nothing);
-
-        let mut terms = StreamTerms {
-            uses_held_bases: true,
-            resume: None,
-            segments: None,
-        };
-        let mut done = self.begin(&want, have, can_resume.then_some(terms));
-        while let Some(error) = done
-            .as_ref()
-            .err()
-            .filter(|error| error.is_incomplete_response())
-            && let Some(have) = fallbacks.next()
-        {
-            tracing::debug!(%error, "incomplete response; asking for more");
-            self.under_way.reset();
-            terms.uses_held_bases = false;
-            done = self.begin(&want, have, can_resume.then_some(terms));
-        }
-        done
-    }
-
-    /// Sends a request. Returns the heads that the peer has, and the rest of the response.
-    fn ask(
-        &self,
-        want: &[HeadAnnouncement],
-        have: HaveSet,
-        terms: Option<StreamTerms>,
-    ) -> Result<(Vec<Oid>, impl Read + use<>), FetchError> {
-        let peers = self.service.members.peers();
-        let peers = peers.ok_or_else(|| FetchError::Node("no peers yet".to_owned()))?;
-        let request = ClosureRequest {
-            volume: self.volume.name().clone(),
-            want: want.iter().map(|head| oid_to_bytes(&head.id)).collect(),
-            have,
-        };
-        let peer = self.under_way.from;
-        let (inbox, read_from) = SegmentInbox::open();
-        let is_wide = terms.is_some() && peers.may_outgrow_a_stream(peer);
-        let segments = is_wide.then_some(inbox.token);
-        self.under_way.expect_segments(is_wide.then_some(inbox));
-        let open = async {
-            match terms.map(|terms| StreamTerms { segments, ..terms }) {
-                Some(terms) => peers.open(peer, &StreamRequest(request, terms)).await,
-                None => peers.open(peer, &request).await,
-            }
-        };
-        let mut streams = Handle::current().block_on(async {
-            tokio::select! {
-                opened = open => Ok(opened?),
-                () = self.under_way.cancelled() => Err(FetchError::GivenUp),
-            }
-        })?;
-        streams.to.finish();
-        let answer = read_from(streams.from);
-        let mut answer = RoomCheckingReader::new(
-            SyncIoBridge::new(FetchReader::new(answer, self.under_way.clone())),
-            self.service.volumes.reserve.clone(),
-            self.service
-                .state
-                .without_room
-                .brings_purge(self.volume.name()),
-        );
-        match read_ids(&mut answer, want.len())? {
-            ids if ids.is_empty() => Err(FetchError::NotHere),
-            ids => Ok((ids, answer)),
-        }
-    }
-
-    /// Fetches from the beginning: a stream, or without `terms` a pack.
-    fn begin(
-        &self,
-        want: &[HeadAnnouncement],
-        have: HaveSet,
-        terms: Option<StreamTerms>,
-    ) -> Result<(), FetchError> {
-        let (ids, mut answer) = self.ask(want, have.clone(), terms)?;
-        let repo = &**self.volume.repo();
-        let _lease = repo.lease();
-        let exchange::MatchedHeads { heads, is_missing } =
-            exchange::match_offered_heads(repo, &ids, want)?;
-        if !is_missing {
-            return self.admit(exchange::verify_heads(repo, self.volume.cache(), &heads)?);
-        }
-        self.under_way.mark_heads_confirmed();
-        let Some(terms) = terms else {
-            let pack = incoming::receive_with_progress(repo, answer, &self.under_way.pack)?;
-            return self.store(pack, &heads);
-        };
-        let header = StreamHeader::read(&mut answer)?;
-        let fetch = SpooledFetch {
-            peer: self.under_way.from,
-            heads: heads.into_iter().cloned().collect(),
-            have,
-            uses_held_bases: terms.uses_held_bases,
-            plan: header.plan,
-        };
-        self.receive(
-            FetchSpool::new(&repo.unfinished_dir(), fetch),
-            &header,
-            answer,
-        )
-    }
-
-    /// Repeats the request of a spool, and receives what the spool lacks. Needs a lease.
-    fn resume(&self, spool: FetchSpool) -> Result<(), FetchError> {
-        let fetch = &spool.fetch;
-        let terms = StreamTerms {
-            uses_held_bases: fetch.uses_held_bases,
-            resume: spool.resume_point().ok(),
-            segments: None,
-        };
-        let header = self
-            .ask(&fetch.heads, fetch.have.clone(), Some(terms))
-            .and_then(|(_, mut answer)| {
-                self.under_way.mark_heads_confirmed();
-                let header = StreamHeader::read(&mut answer)?;
-                (header.plan == fetch.plan)
-                    .then_some((header, answer))
-                    .ok_or(FetchError::NotHere)
-            });
-        match header {
-            Ok((header, answer)) => self.receive(spool, &header, answer),
-            // Another member may still have the plan, unless its author has lost it.
-            Err(FetchError::NotHere) if fetch.peer == self.under_way.from => {
-                spool.discard();
-                Err(FetchError::NotHere)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    fn receive(
-        &self,
-        mut spool: FetchSpool,
-        header: &StreamHeader,
-        answer: impl Read,
-    ) -> Result<(), FetchError> {
-        let pack = stream::receive(
-            self.volume.repo(),
-            header,
-            answer,
-            &mut spool,
-            &self.under_way.pack,
-        );
-        let heads: Vec<_> = spool.fetch.heads.iter().collect();
-        let done = pack
-            .map_err(FetchError::from)
-            .and_then(|objects| self.hold_or_store(objects, &heads));
-        if !done.as_ref().is_err_and(FetchError::is_interruption) {
-            spool.discard();
-        }
-        done
-    }
-
-    /// Like [`Self::store`], but a few objects go into the journal, where a wide tree stays a delta.
-    fn hold_or_store(
-        &self,
-        received: ReceivedObjects,
-        heads: &[&HeadAnnouncement],
-    ) -> Result<(), FetchError> {
-        let volume = &self.volume;
-        let repo = &**volume.repo();
-        let ReceivedObjects::InMemory(objects, count) = received else {
-            return self.store(received.into_pack(repo)?, heads);
-        };
-        self.under_way.mark_received();
-        let arrived = objects.layered_over(repo);
-        let judged = exchange::verify_heads(&arrived, volume.cache(), heads)?;
-        self.purpose.screen(volume, &arrived, &judged.valid)?;
-        let fits_journal = !objects.has_deltas() || volume.store().allows_deltas();
-        // Only a pack may lack what a cut or a purge has removed.
-        if !fits_journal || objects.verify(repo, &judged.roots).is_err() {
-            return self.store(
-                ReceivedObjects::InMemory(objects, count).into_pack(repo)?,
-                heads,
-            );
-        }
-        let mut batch = objects.into_batch();
-        volume
-            .store()
-            .hold(batch.encode().map_err(VolumeError::from)?, batch)?;
-        self.admit(judged)
-    }
-
-    /// Stores a pack that completes the closure of `heads`, and admits the heads.
-    fn store(&self, pack: QuarantinedPack, heads: &[&HeadAnnouncement]) -> Result<(), FetchError> {
-        let volume = &self.volume;
-        let repo = self.volume.repo();
-        self.under_way.mark_received();
-        let judged = exchange::verify_heads(&pack.layered_over(repo), volume.cache(), heads)?;
-        let removals = self
-            .purpose
-            .screen(volume, &pack.layered_over(repo), &judged.valid)?;
-        let store = volume.store();
-        let held_lasts = || store.sync(store.last()).map_err(io::Error::other);
-        match pack.admit_around(repo, &judged.roots, &removals.objects, held_lasts) {
-            // Asking for more would make the peer send the history that the cut has removed.
-            Err(IncomingError::Objects(ObjectError::Missing(_))) if removals.predates_cut => {
-                Err(FetchError::Outdated)
-            }
-            stored => self.admit(stored.map(|()| judged)?),
-        }
-    }
-
-    fn admit(&self, judged: VerifiedHeads) -> Result<(), FetchError> {
-        self.under_way.mark_received();
-        self.under_way.record_false_announcements(judged.refuted);
-        if self.purpose == FetchPurpose::Admit {
-            self.volume.admit(judged.valid)?;
-        }
-        Ok(())
     }
 }

@@ -13,10 +13,12 @@ use std::time::Instant;
 
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
+use cellfs_base::thresholds::Thresholds;
 use cellfs_base::timeouts;
 use cellfs_control::readiness::SyncProgress;
 use cellfs_network::peers::{RecvStream, SendStream};
 use cellfs_network::replicator::HeadAnnouncement;
+use cellfs_network::replicator::stream::StreamHeader;
 use cellfs_storage::git::incoming::{ByteProgress, ObjectProgress, PackProgress};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -32,8 +34,9 @@ pub struct FetchHandle {
     pub(crate) pack: PackProgress,
     bytes: AtomicU64,
     started: Instant,
-    /// The peer has named the heads to be sent.
-    heads_confirmed: AtomicBool,
+    /// When the peer has named the heads in its answer to the latest request.
+    heads_confirmed_at: Mutex<Option<Instant>>,
+    other_slices: Mutex<OtherSlices>,
     /// The pack has arrived and is being verified and stored.
     received: AtomicBool,
     cancel_token: CancellationToken,
@@ -41,6 +44,15 @@ pub struct FetchHandle {
     false_announcements: Mutex<Vec<HeadAnnouncement>>,
     /// Takes the segments of the latest request's response.
     segments: Mutex<Option<SegmentInbox>>,
+}
+
+/// The parts of a long history before and after the incoming pack.
+#[derive(Clone, Copy, Debug, Default)]
+struct OtherSlices {
+    earlier_objects: u64,
+    /// An estimate, like the bytes.
+    later_objects: u64,
+    later_bytes: u64,
 }
 
 /// An estimate of the rest of a fetch.
@@ -56,7 +68,8 @@ impl FetchHandle {
             pack: PackProgress::default(),
             bytes: AtomicU64::new(0),
             started: Instant::now(),
-            heads_confirmed: AtomicBool::new(false),
+            heads_confirmed_at: Mutex::default(),
+            other_slices: Mutex::default(),
             received: AtomicBool::new(false),
             cancel_token: CancellationToken::new(),
             false_announcements: Mutex::default(),
@@ -119,16 +132,42 @@ impl FetchHandle {
         self.cancel_token.cancelled().await;
     }
 
+    /// Records that a stream begins after `earlier_objects`, and that further slices follow it.
+    pub(crate) fn begin_stream(
+        &self,
+        header: &StreamHeader,
+        earlier_objects: u64,
+        slices_left: u32,
+    ) {
+        let later_objects = Thresholds::current().slice_objects * u64::from(slices_left);
+        let objects_left = header.count.saturating_sub(header.start.records);
+        let object_bytes = header.bytes_left / u64::from(objects_left.max(1));
+        *lock(&self.other_slices) = OtherSlices {
+            earlier_objects,
+            later_objects,
+            later_bytes: later_objects.saturating_mul(object_bytes),
+        };
+    }
+
+    /// Counts the incoming pack among the earlier slices, before the next one is requested.
+    pub(crate) fn finish_slice(&self) {
+        let mut slices = *lock(&self.other_slices);
+        slices.earlier_objects += self.pack.objects().total;
+        self.reset();
+        *lock(&self.other_slices) = slices;
+    }
+
     /// Resets the progress before the request is repeated.
     pub(crate) fn reset(&self) {
-        self.heads_confirmed.store(false, Ordering::Relaxed);
+        *lock(&self.heads_confirmed_at) = None;
+        *lock(&self.other_slices) = OtherSlices::default();
         self.received.store(false, Ordering::Relaxed);
         self.pack.reset();
     }
 
     /// Records that the peer has named the heads. The pack follows.
     pub(crate) fn mark_heads_confirmed(&self) {
-        self.heads_confirmed.store(true, Ordering::Relaxed);
+        *lock(&self.heads_confirmed_at) = Some(Instant::now());
     }
 
     /// Records that no more data is expected from the peer.
@@ -136,7 +175,7 @@ impl FetchHandle {
         self.received.store(true, Ordering::Relaxed);
     }
 
-    fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
@@ -145,11 +184,11 @@ impl FetchHandle {
         let before = std::mem::replace(bytes, self.bytes());
         let ObjectProgress { done, total } = self.pack.objects();
         let all_came = total > 0 && done == total;
-        let counting = self.heads_confirmed.load(Ordering::Relaxed) && total == 0;
+        let counting_since = lock(&self.heads_confirmed_at).filter(|_| total == 0);
         *bytes != before
             || self.received.load(Ordering::Relaxed)
             || all_came
-            || (counting && self.started.elapsed() < timeouts::ENUMERATION)
+            || counting_since.is_some_and(|since| since.elapsed() < timeouts::ENUMERATION)
     }
 
     /// Estimates the bytes that have yet to arrive, and how many do in a second.
@@ -157,7 +196,7 @@ impl FetchHandle {
         let ByteProgress { arrived, left } = self.pack.bytes();
         let ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         FetchEstimate {
-            bytes_left: left,
+            bytes_left: left.saturating_add(lock(&self.other_slices).later_bytes),
             bytes_per_second: arrived.saturating_mul(1000) / ms.max(1),
         }
     }
@@ -170,9 +209,10 @@ impl FetchHandle {
     /// Returns the progress for `cellfs status`.
     pub fn progress(&self) -> SyncProgress {
         let objects = self.pack.objects();
+        let slices = *lock(&self.other_slices);
         SyncProgress {
-            objects_done: objects.done,
-            objects_total: objects.total,
+            objects_done: slices.earlier_objects + objects.done,
+            objects_total: slices.earlier_objects + objects.total + slices.later_objects,
             bytes_done: self.bytes(),
             from: self.from.to_string(),
         }

@@ -70,7 +70,13 @@ pub(super) struct RoomCheckingReader<R> {
 }
 
 impl<R> RoomCheckingReader<R> {
-    pub(super) fn new(inner: R, reserve: Arc<DiskReserve>, brings_purge: bool) -> Self {
+    /// `received_bytes` is what the earlier responses of the fetch have brought.
+    pub(super) fn new(
+        inner: R,
+        reserve: Arc<DiskReserve>,
+        brings_purge: bool,
+        received_bytes: u64,
+    ) -> Self {
         let purpose = if brings_purge {
             RoomUse::SmallWrite
         } else {
@@ -80,7 +86,7 @@ impl<R> RoomCheckingReader<R> {
             inner,
             reserve,
             purpose,
-            received_bytes: 0,
+            received_bytes,
         }
     }
 }

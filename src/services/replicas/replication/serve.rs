@@ -1,18 +1,13 @@
 //! Serves the git objects that a member lacks. Threads: any that may block.
 
-use std::collections::VecDeque;
 use std::io;
 use std::io::Write;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
 use cellfs_base::compression::CompressionEffort;
 use cellfs_base::id::{NodeId, Oid};
-use cellfs_base::sync::lock;
 use cellfs_base::tasks;
 use cellfs_network::peers::{PeerNetwork, SendStream};
-use cellfs_network::replicator::exchange;
-use cellfs_network::replicator::stream::SendPlan;
 use cellfs_network::request::{JsonText, RequestStreams, RequestTable};
 use cellfs_network::transfer::PRIORITY_BELOW_READERS;
 use cellfs_storage::git::incoming;
@@ -23,19 +18,23 @@ use tokio::runtime::Handle;
 
 use super::ReplicationService;
 use super::fetch_handle::FetchHandle;
+use super::plans::ResponsePlanner;
 use super::segments::{SegmentHeader, SegmentSender};
 use super::traffic::full_backlog;
-use super::wire::{BacklogRequest, ClosureRequest, StreamRequest, StreamTerms, write_ids};
+use super::wire::{
+    BacklogRequest, ClosureRequest, SliceRequest, StreamRequest, StreamTerms, write_ids,
+};
 
 /// A longer response yields to the chunks for which a program waits.
 const PROMPT_BYTES_MAX: usize = 256 << 10;
-/// A plan that took longer is kept until it is sent, because a link may be up for less time than the
-/// plan takes.
-const SLOW_PLAN_TIME: Duration = Duration::from_millis(200);
-const KEPT_PLANS_MAX: usize = 4;
 
-/// The plans of interrupted streams, by a hash of all that they depend on.
-static KEPT_PLANS: Mutex<VecDeque<(blake3::Hash, Arc<SendPlan>)>> = Mutex::new(VecDeque::new());
+/// How the requester takes the objects.
+enum ResponseForm {
+    Pack,
+    Stream(StreamTerms),
+    /// With the commits at which the latest received slice ends.
+    Slice(StreamTerms, Vec<Oid>),
+}
 
 /// Writes a response, and lowers its priority once it is long.
 struct ResponseWriter<'a> {
@@ -80,14 +79,19 @@ impl Write for ResponseWriter<'_> {
 impl ReplicationService {
     pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
         table.serve_streams(self, |this, peer, request: ClosureRequest, streams| {
-            this.serve_objects(peer, request, None, streams)
+            this.serve_objects(peer, request, ResponseForm::Pack, streams)
         });
         table.serve_streams(
             self,
             |this, peer, StreamRequest(request, terms), streams| {
-                this.serve_objects(peer, request, Some(terms), streams)
+                this.serve_objects(peer, request, ResponseForm::Stream(terms), streams)
             },
         );
+        table.serve_streams(self, |this, peer, request: SliceRequest, streams| {
+            let received = request.received.into_iter().map(Oid::from).collect();
+            let form = ResponseForm::Slice(request.terms, received);
+            this.serve_objects(peer, request.closure, form, streams)
+        });
         table.serve_streams(
             self,
             |this, peer, header: SegmentHeader, streams| async move {
@@ -110,25 +114,29 @@ impl ReplicationService {
         self: Arc<Self>,
         peer: NodeId,
         request: ClosureRequest,
-        terms: Option<StreamTerms>,
+        form: ResponseForm,
         streams: RequestStreams,
     ) -> io::Result<()> {
-        let work = move || serve(&self, peer, request, terms, streams.to);
+        let work = move || serve(&self, peer, request, &form, streams.to);
         let objects = tasks::spawn_blocking(work).await??;
         tracing::debug!(peer = %peer.short(), objects, "served");
         Ok(())
     }
 }
 
-/// Answers with a stream, or without terms with a pack. Returns the number of objects.
+/// Writes the response. Returns the number of objects.
 fn serve(
     service: &ReplicationService,
     peer: NodeId,
     request: ClosureRequest,
-    terms: Option<StreamTerms>,
+    form: &ResponseForm,
     reply: SendStream,
 ) -> io::Result<u32> {
-    let segments = terms.and_then(|terms| Some(SegmentSender::new(peer, terms.segments?)));
+    let token = match form {
+        ResponseForm::Pack => None,
+        ResponseForm::Stream(terms) | ResponseForm::Slice(terms, _) => terms.segments,
+    };
+    let segments = token.map(|token| SegmentSender::new(peer, token));
     let writer = ResponseWriter {
         stream: reply,
         written: 0,
@@ -149,7 +157,7 @@ fn serve(
     let mut sent = 0;
     if let Some(volume) = volume.filter(|_| !want.is_empty()) {
         let prunes = volume.repo().prune_count();
-        let outcome = send_objects(service, peer, &volume, &want, &request, terms, &mut to);
+        let outcome = send_objects(service, peer, &volume, &want, &request, form, &mut to);
         let warning = match &outcome {
             // After a prune during the request, the peer asks again.
             Err(IncomingError::Objects(cause)) if prunes == volume.repo().prune_count() => {
@@ -171,40 +179,17 @@ fn send_objects(
     volume: &Volume,
     want: &[Oid],
     request: &ClosureRequest,
-    terms: Option<StreamTerms>,
+    form: &ResponseForm,
     to: &mut dyn Write,
 ) -> Result<u32, IncomingError> {
     let repo = &**volume.repo();
-    let prunes = volume.repo().prune_count();
-    let withheld = volume
-        .remover()
-        .withheld_blobs()
-        .map_err(io::Error::other)?;
-    let is_withheld = |id: &Oid| withheld.contains(id);
-    let list = || exchange::list_missing(repo, volume.cache(), want, &request.have, &is_withheld);
-    let Some(terms) = terms else {
-        return incoming::send_listed(repo, &list()?.ids, to);
+    let planner = ResponsePlanner::new(service.members.id(), volume, want, &request.have)?;
+    let (terms, received) = match form {
+        ResponseForm::Pack => return incoming::send_listed(repo, &planner.list_all()?.ids, to),
+        ResponseForm::Stream(terms) => (terms, None),
+        ResponseForm::Slice(terms, received) => (terms, Some(&received[..])),
     };
-    let heads: Vec<_> = want.iter().map(exchange::oid_to_bytes).collect();
-    let history = (service.members.id(), volume.name(), prunes, withheld.len());
-    let key = postcard::to_stdvec(&(history, heads, &request.have, terms.uses_held_bases));
-    let key = blake3::hash(&key.map_err(io::Error::other)?);
-    let kept = lock(&KEPT_PLANS)
-        .iter()
-        .find_map(|(kept_key, plan)| (*kept_key == key).then(|| plan.clone()));
-    let plan = match kept {
-        Some(plan) => plan,
-        None => {
-            let began = Instant::now();
-            let plan = Arc::new(SendPlan::new(repo, &list()?, terms.uses_held_bases));
-            if began.elapsed() >= SLOW_PLAN_TIME {
-                let mut plans = lock(&KEPT_PLANS);
-                plans.push_front((key, plan.clone()));
-                plans.truncate(KEPT_PLANS_MAX);
-            }
-            plan
-        }
-    };
+    let planned = planner.plan(received, terms.uses_held_bases)?;
     let effort = || {
         service
             .members
@@ -213,9 +198,12 @@ fn send_objects(
                 peers.object_compression_effort(peer)
             })
     };
-    let sent = plan.send(repo, terms.resume, &effort, to);
+    if received.is_some() {
+        planned.slice.write(to)?;
+    }
+    let sent = planned.plan.send(repo, terms.resume, &effort, to);
     if !matches!(sent, Err(IncomingError::Io(_))) {
-        lock(&KEPT_PLANS).retain(|(kept_key, _)| *kept_key != key);
+        planned.release();
     }
     sent
 }

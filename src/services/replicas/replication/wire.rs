@@ -2,7 +2,7 @@
 //!
 //! The response to a `ClosureRequest` is `count u32 le | the requested ids that the peer has`,
 //! followed by a pack unless the count is zero. A `StreamRequest` gets a
-//! [`cellfs_network::replicator::stream`] in place of the pack.
+//! [`cellfs_network::replicator::stream`] in place of the pack. A `SliceRequest` gets a [`SliceHeader`] before that stream.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -43,6 +43,56 @@ impl PeerRequest for StreamRequest {
     const BYTES_MAX: usize = LIST_BYTES_MAX;
     const TIMEOUT: Duration = timeouts::TRANSFER;
     const SERVED_MAX: usize = 8;
+}
+
+/// Like [`StreamRequest`], but a long history comes in slices, each for a request of its own.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SliceRequest {
+    pub(super) closure: ClosureRequest,
+    pub(super) terms: StreamTerms,
+    /// The commits at which the latest received slice ends.
+    pub(super) received: Vec<[u8; 20]>,
+}
+
+impl PeerRequest for SliceRequest {
+    type Answer = RequestStreams;
+    const KIND: RequestKind = RequestKind::ObjectSlice;
+    const BYTES_MAX: usize = LIST_BYTES_MAX;
+    const TIMEOUT: Duration = timeouts::TRANSFER;
+    const SERVED_MAX: usize = 8;
+}
+
+/// The place of a stream among the slices: the ids of its ends and, if it has any, `slices_left u32 le`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct SliceHeader {
+    /// Empty if the stream ends at the wanted heads.
+    pub(super) ends: Vec<Oid>,
+    pub(super) slices_left: u32,
+}
+
+impl SliceHeader {
+    /// The next request must have room for the ends.
+    const ENDS_MAX: usize = LIST_BYTES_MAX / 40;
+
+    pub(super) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        write_ids(to, &self.ends)?;
+        if self.ends.is_empty() {
+            return Ok(());
+        }
+        to.write_all(&self.slices_left.to_le_bytes())
+    }
+
+    pub(super) fn read(from: &mut dyn Read) -> io::Result<Self> {
+        let ends = read_ids(from, Self::ENDS_MAX)?;
+        let mut slices_left = [0; 4];
+        if !ends.is_empty() {
+            from.read_exact(&mut slices_left)?;
+        }
+        Ok(Self {
+            ends,
+            slices_left: u32::from_le_bytes(slices_left),
+        })
+    }
 }
 
 /// What a request for a stream adds to a [`ClosureRequest`].
@@ -107,10 +157,14 @@ mod tests {
             resume: None,
             segments: Some(9),
         };
-        assert_request_bytes(
-            &StreamRequest(closure, terms),
-            &[&[32], &body, &[1, 0, 1, 9]],
-        );
+        let stream = StreamRequest(closure, terms);
+        assert_request_bytes(&stream, &[&[32], &body, &[1, 0, 1, 9]]);
+        let slice = SliceRequest {
+            closure: stream.0,
+            terms,
+            received: vec![[6; 20]],
+        };
+        assert_request_bytes(&slice, &[&[41], &body, &[1, 0, 1, 9, 1], &[6; 20]]);
         let ids = [Oid::from([7; 20])];
         let mut bytes = Vec::new();
         write_ids(&mut bytes, &ids).unwrap();
@@ -119,5 +173,20 @@ mod tests {
         assert!(read_ids(&mut &bytes[..], 0).is_err());
         assert_request_bytes(&BacklogRequest, &[b"\x1e\x06"]);
         assert_answer_bytes::<BacklogRequest>(JsonText(None), &[b"\x01\x04null"]);
+    }
+
+    #[test]
+    fn the_header_of_a_slice_keeps_its_bytes() {
+        let inner = SliceHeader {
+            ends: vec![Oid::from([7; 20])],
+            slices_left: 2,
+        };
+        let inner_bytes = [&[1, 0, 0, 0][..], &[7; 20], &[2, 0, 0, 0]].concat();
+        for (header, expected) in [(inner, inner_bytes), (SliceHeader::default(), vec![0; 4])] {
+            let mut bytes = Vec::new();
+            header.write(&mut bytes).unwrap();
+            assert_eq!(bytes, expected);
+            assert_eq!(SliceHeader::read(&mut &bytes[..]).unwrap(), header);
+        }
     }
 }

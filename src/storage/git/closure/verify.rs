@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use cellfs_base::id::Oid;
+use serde::{Deserialize, Serialize};
 
 use super::read_links;
 use crate::git::links::{TreeCursor, parse_tag, parse_tree};
@@ -34,21 +35,53 @@ pub fn verify(
     want: &[Oid],
     new: &BTreeSet<Oid>,
 ) -> Result<(), ObjectError> {
-    verify_around(objs, held, want, new, &RemovedObjects::default()).map(drop)
+    find_gaps(objs, held, want, new)?.check(&RemovedObjects::default())
 }
 
-/// Like [`verify`], but excuses the `removed` objects. Returns the new commits that lack a parent.
-///
-/// # Errors
-/// See [`verify`].
-pub fn verify_around(
+/// The missing objects that a cut or a purge could excuse.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ClosureGaps {
+    /// Commits, each with a missing parent.
+    edges: BTreeSet<([u8; 20], [u8; 20])>,
+    blobs: BTreeSet<[u8; 20]>,
+}
+
+fn to_bytes(id: &Oid) -> [u8; 20] {
+    id.as_slice().try_into().expect("an id has 20 bytes")
+}
+
+impl ClosureGaps {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.edges.extend(other.edges);
+        self.blobs.extend(other.blobs);
+    }
+
+    /// Lists the commits that lack a parent, each with that parent.
+    pub(crate) fn edges(&self) -> impl Iterator<Item = (Oid, Oid)> {
+        let edges = self.edges.iter();
+        edges.map(|(child, parent)| (Oid::from(*child), Oid::from(*parent)))
+    }
+
+    /// Fails for the first object that was not removed on purpose.
+    pub(crate) fn check(&self, removed: &RemovedObjects) -> Result<(), ObjectError> {
+        let edges = self.edges().filter(|edge| !removed.edges.contains(edge));
+        let blobs = self.blobs.iter().map(|id| Oid::from(*id));
+        let blobs = blobs.filter(|id| !removed.blobs.contains(id));
+        match edges.map(|(_, parent)| parent).chain(blobs).next() {
+            Some(id) => Err(ObjectError::Missing(id)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Like [`verify`], but returns the missing parents and blobs instead of failing for them.
+pub(crate) fn find_gaps(
     objs: &dyn ObjectStore,
     held: &dyn ObjectStore,
     want: &[Oid],
     new: &BTreeSet<Oid>,
-    removed: &RemovedObjects,
-) -> Result<BTreeSet<Oid>, ObjectError> {
-    let mut shallow = BTreeSet::new();
+) -> Result<ClosureGaps, ObjectError> {
+    let mut gaps = ClosureGaps::default();
     let mut seen = HashSet::new();
     let mut queued_trees = HashSet::new();
     let roots = new.iter().chain(want);
@@ -70,10 +103,14 @@ pub fn verify_around(
             continue;
         }
         if !new.contains(&id) {
-            if held.has(&id)? || expected == Some(ObjectKind::Blob) && removed.blobs.contains(&id) {
+            if held.has(&id)? {
                 continue;
             }
-            return Err(ObjectError::Missing(id));
+            if expected != Some(ObjectKind::Blob) {
+                return Err(ObjectError::Missing(id));
+            }
+            gaps.blobs.insert(to_bytes(&id));
+            continue;
         }
         if expected.is_none_or(|kind| kind.is_blob()) && !objs.may_be_non_blob(&id) {
             // The blob was hashed on receipt and has no structure to check.
@@ -107,17 +144,14 @@ pub fn verify_around(
                     earlier: first_parent.map(|links| links.tree),
                 });
                 for parent in l.parents {
-                    if removed.edges.contains(&(id, parent))
-                        && !new.contains(&parent)
-                        && !held.has(&parent)?
-                    {
-                        shallow.insert(id);
-                    } else {
+                    if new.contains(&parent) {
                         stack.push(PendingObject {
                             id: parent,
                             expected: Some(ObjectKind::Commit),
                             earlier: None,
                         });
+                    } else if !held.has(&parent)? {
+                        gaps.edges.insert((to_bytes(&id), to_bytes(&parent)));
                     }
                 }
             }
@@ -129,7 +163,7 @@ pub fn verify_around(
             }
         }
     }
-    Ok(shallow)
+    Ok(gaps)
 }
 
 /// Queues the entries of a tree that its `earlier` version lacks.

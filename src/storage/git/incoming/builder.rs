@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use cellfs_base::bytes_lru::BytesLru;
 use cellfs_base::id::Oid;
+use cellfs_base::memory_budget::fetch_bytes;
 
 use super::{
     BUFFERED_BLOB_BYTES_MAX, InMemoryPack, IncomingError, QuarantinedPack, check_count,
@@ -18,10 +19,23 @@ use crate::git::objects::{GitObject, MemoryStore, ObjectKind, id_of};
 use crate::git::pack::{PackWriter, SharedRange};
 use crate::git::repo::BareRepo;
 
-/// Further trees, commits and tags are read from the pack again.
-const KEPT_STRUCTURE_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 64 << 20 };
-/// The latest objects that are not in `structure` stay in memory, because they are the likely bases.
-const RECENT_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 32 << 20 };
+/// Returns the memory for trees, commits and tags. Further ones are read from the pack again.
+fn structure_bytes_max() -> usize {
+    if cfg!(test) {
+        4 << 10
+    } else {
+        fetch_bytes() / 2
+    }
+}
+
+/// Returns the memory for the latest other objects, which are the likely bases.
+fn recent_bytes_max() -> usize {
+    if cfg!(test) {
+        4 << 10
+    } else {
+        fetch_bytes() / 4
+    }
+}
 
 /// A quarantined pack under construction. Dropping it leaves no files behind.
 #[derive(Debug)]
@@ -58,7 +72,7 @@ impl QuarantineBuilder {
             structure: MemoryStore::default(),
             structure_bytes: 0,
             spilled: BTreeSet::new(),
-            recent: BytesLru::new(RECENT_BYTES_MAX),
+            recent: BytesLru::new(recent_bytes_max()),
         })
     }
 
@@ -107,7 +121,7 @@ impl QuarantineBuilder {
     fn keep(&mut self, id: Oid, object: GitObject, is_delta: bool) {
         let GitObject { kind, data } = object;
         let len = data.len();
-        if kind != ObjectKind::Blob && self.structure_bytes + len <= KEPT_STRUCTURE_BYTES_MAX {
+        if kind != ObjectKind::Blob && self.structure_bytes + len <= structure_bytes_max() {
             self.structure_bytes += len;
             self.structure.insert(id, GitObject { kind, data });
             return;
