@@ -100,7 +100,8 @@ fn draw_thresholds(rng: &mut Rng) -> Thresholds {
         single_file_questions: [0, 0, usual.single_file_questions][rng.usize(..3)],
         idle_inodes: usual.idle_inodes,
         in_place_bytes: 0,
-        slice_objects: [1, 40, usual.slice_objects][rng.usize(..3)],
+        // A draw from the generator itself would change what the seeds of former violations draw next.
+        slice_objects: [1, 40, 100][rng.clone().usize(..3)],
     }
 }
 

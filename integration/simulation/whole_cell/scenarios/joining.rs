@@ -1,6 +1,8 @@
 //! A node that has not received a volume says so, and never calls the volume empty.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::path::PathBuf;
 
 use harness::whole_cell::cell::Cell;
 use harness::whole_cell::ledger::Node;
@@ -96,6 +98,52 @@ fn a_volume_is_withheld_across_restarts_until_it_has_arrived() {
         cell.kill(2);
         cell.try_start(2, &[]).expect("a start");
         assert!(ask(cell, 2, "GET", "/v1/files/cell/own").contains("HTTP 200"));
+    });
+}
+
+/// Lists the indexes of the packs that a node keeps in quarantine.
+fn list_slices(cell: &Cell, node: Node) -> BTreeSet<PathBuf> {
+    let list = |dir: PathBuf| {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path())
+    };
+    let fetches = list(cell.state(node).join("volumes/cell/git/unfinished"));
+    let files = fetches.flat_map(|fetch| list(fetch.join("objects/pack")));
+    BTreeSet::from_iter(files.filter(|file| file.extension() == Some("idx".as_ref())))
+}
+
+#[test]
+fn a_join_keeps_its_slices_across_a_kill_and_changes_of_the_sender() {
+    simulate_without_ledger(6, |cell| {
+        for number in 0..64 {
+            write_file(cell, 1, &format!("old/{number}"), &noise(number, 30_000));
+        }
+        join_as(cell, 3, "admin", &[]);
+        wait_until_served(cell, 3);
+        join_as(cell, 2, "admin", SLOW);
+        wait_for("two slices", || list_slices(cell, 2).len() >= 2);
+
+        for (sender, other) in [(3, 1), (1, 3)] {
+            let before = list_slices(cell, 2);
+            cell.kill(2);
+            cell.kill(other);
+            if !cell.is_running(sender) {
+                cell.try_start(sender, &[]).expect("a start");
+            }
+            cell.try_start(2, SLOW).expect("a start");
+            wait_for("a further slice", || {
+                list_slices(cell, 2).len() > before.len()
+            });
+            assert!(list_slices(cell, 2).is_superset(&before));
+            assert!(ask(cell, 2, "GET", "/v1/files/cell/old/1").contains("HTTP 503"));
+        }
+
+        wait_until_served(cell, 2);
+        wait_for("the end of the quarantine", || {
+            list_slices(cell, 2).is_empty()
+        });
+        let read = cell.call_http(2, "GET", "/v1/files/cell/old/0", b"");
+        assert!(read.expect("a server").is_ok());
     });
 }
 
