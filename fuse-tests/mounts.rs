@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
+use harness::shell::sh;
 use harness::{SOON, TestCluster, cellfs, wait_until};
 
 fn is_mounted(dir: &Path) -> bool {
@@ -120,6 +121,35 @@ fn two_mounts_of_one_volume_stay_coherent() {
     let again = node.try_cli(&["umount", &folder]);
     assert_eq!(again.status.code(), Some(1), "{again:?}");
     node.stop();
+}
+
+#[needs::fuse]
+#[test]
+fn a_cached_listing_follows_the_names_of_another_folder() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    let other = lab.mount_point("other");
+    node.cli(&["mount", &other.display().to_string()]);
+    node.write("d/old", "1");
+    let list = |dir: &Path| sh(dir, "ls -1 --color=never d");
+
+    for change in [
+        "echo 2 > new",
+        "mkdir directory",
+        "ln new link",
+        "ln -s new symlink",
+        "mv directory moved",
+        "rm link",
+    ] {
+        // A listing that updates the access time is not answered from the cache.
+        list(&other);
+        list(&other);
+        sh(&node.at("d"), change);
+        let expected = list(node.dir());
+        let is_current = || list(&other) == expected;
+        wait_until(SOON, is_current, || format!("{change}: {}", list(&other)));
+    }
+    node.cli(&["umount", &other.display().to_string()]);
 }
 
 #[needs::fuse]

@@ -112,6 +112,8 @@ fn advise_user(dir: &Path, said: &str, is_in_container: bool) -> String {
         "this fusermount3 is too old for that option; mount without it"
     } else if said.contains("mountpoint") {
         "choose a directory that belongs to this user"
+    } else if said.contains("could not determine username") {
+        "fusermount3 needs a name for this user id; as root, add one with useradd"
     } else if is_in_container {
         CONTAINER_HINT
     } else if said.contains("Operation not permitted") {
@@ -178,6 +180,7 @@ mod tests {
                 "/etc/apparmor.d/local/fusermount3",
             ),
             ("mount failed: Operation not permitted", "setuid root"),
+            ("could not determine username", "useradd"),
             (
                 "failed to access mountpoint /srv/cell: Permission denied",
                 "belongs to this user",

@@ -185,6 +185,11 @@ impl CacheInvalidator for KernelInvalidator {
             match notice {
                 CacheInvalidation::Changed(_) if w.changes.len() >= QUEUED_NAMES_MAX => {}
                 CacheInvalidation::Changed(change) => w.changes.push((**change).clone()),
+                CacheInvalidation::Entry { dir, .. } => {
+                    // The kernel drops the cached listing with a name only if it has looked that name up.
+                    let listing = CacheInvalidation::Content { ino: *dir };
+                    w.stale.extend([notice.clone(), listing]);
+                }
                 _ => drop(w.stale.insert(notice.clone())),
             }
         }
