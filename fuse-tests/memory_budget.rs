@@ -68,3 +68,36 @@ fn inodes_beyond_the_budget_are_dropped_and_keep_their_numbers_and_times() {
     walk(&large);
     assert_eq!(count_lookups_of_walk(&large), 0);
 }
+
+#[needs::fuse]
+#[needs::linux(6, 18)]
+#[test]
+fn the_sync_of_a_directory_covers_a_file_that_was_forgotten_before_a_restart() {
+    let lab = TestCluster::new();
+    let node = start_with_files(&lab, "small", "16K");
+    // A lone node can never confirm two replicas.
+    node.write(".gitattributes", "*.db level=2\n");
+    let dirs = ["renamed-before", "renamed-after"];
+    for dir in dirs {
+        fs::create_dir(node.at(dir)).unwrap();
+        node.write(&format!("{dir}/draft"), dir);
+    }
+    let rename = |dir: &str| {
+        let dir = node.at(dir);
+        fs::rename(dir.join("draft"), dir.join("accounts.db")).unwrap();
+    };
+    rename("renamed-before");
+    node.wait_committed();
+    let is_mostly_dropped = || count_lookups_of_walk(&node) > DIRECTORIES * FILES / 2;
+    wait_until(SOON, is_mostly_dropped, || "the inodes stay".to_owned());
+
+    node.cli(&["node", "restart"]);
+    rename("renamed-after");
+    let sync = |dir: &str| fs::File::open(node.at(dir)).unwrap().sync_all();
+    std::thread::scope(|scope| {
+        for dir in dirs {
+            scope.spawn(move || assert!(sync(dir).is_err(), "{dir}"));
+        }
+    });
+    sync("0").unwrap();
+}

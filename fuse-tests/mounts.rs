@@ -130,7 +130,7 @@ fn a_cached_listing_follows_the_names_of_another_folder() {
     let node = lab.first("n1");
     let other = lab.mount_point("other");
     node.cli(&["mount", &other.display().to_string()]);
-    node.write("d/old", "1");
+    sh(node.dir(), "mkdir d; echo 1 > d/old");
     let list = |dir: &Path| sh(dir, "ls -1 --color=never d");
 
     for change in [

@@ -2,7 +2,7 @@
 //!
 //! The types of all fields of the inode table are here or in `history`, even if only a later module acts on them.
 
-mod arrivals;
+pub(crate) mod arrivals;
 pub mod blobs;
 pub(crate) mod chunk_spool;
 pub(crate) mod container_loan;

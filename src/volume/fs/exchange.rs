@@ -76,7 +76,7 @@ impl VolumeFs {
         }
         for (ino, old_dir, FolderName { dir, name }) in moves {
             table.mark_moved(ino, dir, name.clone(), now);
-            table.inode_mut(ino)?.note_new_name();
+            table.note_new_name(ino);
             table.waiting.end(ino);
             if table.inode(ino)?.kind == FileKind::Dir {
                 table.inode_mut(old_dir)?.subdirs.adjust(-1);

@@ -102,8 +102,8 @@ impl VolumeFs {
         }
         i.link_count += 1;
         i.lookups += 1;
-        i.note_new_name();
         i.attr.ctime = now;
+        table.note_new_name(ino);
         let stat = self.stat_of(table.inode(ino)?);
         let notice = self.name_notice(&table, FolderName::new(dir, &name), None, Some(ino));
         let stale = [

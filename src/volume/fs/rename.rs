@@ -362,8 +362,8 @@ impl VolumeFs {
         }
         table.set_child(from, old.clone(), ChildEntry::Absent { since });
         table.set_child(to, new.clone(), ChildEntry::Bound { ino, since });
+        table.note_new_name(ino);
         let moved = table.inode_mut(ino)?;
-        moved.note_new_name();
         if moved.kind == FileKind::Dir {
             table.inode_mut(from)?.subdirs.adjust(-1);
             if op.target.is_none() {

@@ -1,23 +1,57 @@
 //! Finds the *arrivals* of a directory: the new entries that renames or links have brought, and that its `fsync` covers.
 //!
 //! An arrival is marked in its inode. If that inode is forgotten, only the directory is marked, so that a copy of a million
-//! files leaves little in memory. Each entry that this node has created in such a directory then counts as an arrival.
+//! files leaves little in memory. Each entry that this node has written in such a directory then counts as an arrival.
 //! Threads: any, under the lock of the inode table.
 
+use std::collections::HashSet;
+
+use cellfs_base::id::{BranchId, FileId};
 use cellfs_base::name::EntryName;
+use cellfs_model::merge::visible::VisibleEntry;
+use cellfs_model::record::model::FileKind;
+use serde::{Deserialize, Serialize};
 
 use super::inode::{ChildEntry, InodeNumber, VolumeInode};
 use super::inode_table::{InodeTable, ListedEntry, LookupContext};
 use crate::VolumeResult;
 
+/// What is known of arrivals apart from their inodes. A restart in place hands it to the next process.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ArrivalMarks {
+    /// The directories in which an [unconfirmed](VolumeInode::is_unconfirmed) inode was forgotten.
+    dirs: HashSet<FileId>,
+    /// The branches of the earlier processes that have served the same mounts.
+    earlier_branches: Vec<BranchId>,
+}
+
 impl InodeTable {
+    /// Makes the next `fsync` of its directory cover the content, if the inode is a new file or directory.
+    pub(crate) fn note_new_name(&mut self, ino: InodeNumber) {
+        if let Some(inode) = self.inodes.get_mut(&ino) {
+            let birth = BranchId(inode.id().branch);
+            let is_new = inode.created_ms > 0 || self.arrivals.earlier_branches.contains(&birth);
+            inode.is_unconfirmed = is_new && matches!(inode.kind, FileKind::File | FileKind::Dir);
+        }
+    }
+
+    /// Returns the marks for the next process, whose inodes do not say which of them are arrivals.
+    pub(crate) fn hand_over_arrivals(&self) -> ArrivalMarks {
+        let mut marks = self.arrivals.clone();
+        marks.earlier_branches.push(self.counters.branch);
+        let arrivals = self.inodes.values().filter(|inode| inode.is_unconfirmed);
+        let places = arrivals.flat_map(VolumeInode::places);
+        let dirs = places.filter_map(|(dir, _)| self.inodes.get(&dir));
+        marks.dirs.extend(dirs.map(VolumeInode::id));
+        marks
+    }
+
     pub(super) fn note_forgotten_arrival(&mut self, gone: &VolumeInode) {
         if !gone.is_unconfirmed || gone.removed {
             return;
         }
         let dirs = gone.places().filter_map(|(dir, _)| self.inodes.get(&dir));
-        self.dirs_with_forgotten_arrivals
-            .extend(dirs.map(VolumeInode::id));
+        self.arrivals.dirs.extend(dirs.map(VolumeInode::id));
     }
 
     /// Lists the arrivals of a directory. Of the forgotten ones, it binds only those for which `has_level` is true.
@@ -31,15 +65,15 @@ impl InodeTable {
         let directory = self.inode(dir)?;
         let mut ids = directory.shown.dirs.clone();
         ids.push(directory.id());
-        let marked = &self.dirs_with_forgotten_arrivals;
+        let marked = &self.arrivals.dirs;
         if ids.iter().any(|id| marked.contains(id)) {
             for entry in self.list(cx, dir)? {
                 if has_level(&entry.name) {
-                    self.mark_if_created_here(cx, dir, entry)?;
+                    self.mark_if_written_here(cx, dir, entry)?;
                 }
             }
             for id in &ids {
-                self.dirs_with_forgotten_arrivals.remove(id);
+                self.arrivals.dirs.remove(id);
             }
         }
 
@@ -54,28 +88,34 @@ impl InodeTable {
         Ok(arrivals)
     }
 
-    fn mark_if_created_here(
+    /// Returns whether the file or its content comes from this node's mounts. A save keeps the id of the replaced file.
+    fn is_written_here(&self, entry: &VisibleEntry) -> bool {
+        let versions = entry.versions.iter().map(|version| version.content.branch);
+        let mut branches = versions.chain([BranchId(entry.id().branch)]);
+        branches.any(|branch| {
+            branch == self.counters.branch || self.arrivals.earlier_branches.contains(&branch)
+        })
+    }
+
+    fn mark_if_written_here(
         &mut self,
         cx: LookupContext<'_>,
         dir: InodeNumber,
         entry: ListedEntry,
     ) -> VolumeResult<()> {
+        if !matches!(entry.kind.posix_kind(), FileKind::File | FileKind::Dir) {
+            return Ok(());
+        }
         let ino = match (entry.ino, entry.shown) {
-            (Some(ino), _) => ino,
-            (None, Some(shown)) => {
-                let forgotten = self.forgotten.peek(shown.id());
-                // A file with another name in use has an inode.
-                let has_inode = self.by_id.contains_key(&shown.id());
-                if !has_inode && forgotten.is_none_or(|inode| inode.created_ms == 0) {
-                    return Ok(());
-                }
-                self.bind(cx, dir, shown)?
+            (Some(ino), _) => {
+                let inode = self.inode(ino)?;
+                (inode.created_ms > 0 || self.is_written_here(&inode.shown)).then_some(ino)
             }
-            (None, None) => return Ok(()),
+            (None, Some(shown)) if self.is_written_here(&shown) => Some(self.bind(cx, dir, shown)?),
+            (None, _) => None,
         };
-        self.inode_mut(ino)?.note_new_name();
-        if !self.inode(ino)?.is_unconfirmed {
-            self.drop_if_idle(ino);
+        if let Some(ino) = ino {
+            self.inode_mut(ino)?.is_unconfirmed = true;
         }
         Ok(())
     }

@@ -284,12 +284,6 @@ pub struct VolumeInode {
 }
 
 impl VolumeInode {
-    /// Makes the next `fsync` of its directory cover the content, if this is a new file or directory.
-    pub fn note_new_name(&mut self) {
-        self.is_unconfirmed =
-            matches!(self.kind, FileKind::File | FileKind::Dir) && self.created_ms > 0;
-    }
-
     /// Returns an unused inode for a view entry, without a name and without content.
     #[must_use]
     pub fn new(ino: InodeNumber, shown: VisibleEntry) -> Self {

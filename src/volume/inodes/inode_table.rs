@@ -128,8 +128,7 @@ pub struct InodeTable {
     pub(crate) tenures: super::name_tenures::NameTenures,
     /// Inodes forgotten by the kernel whose numbers or times cannot be derived from the view.
     pub(crate) forgotten: ForgottenInodes,
-    /// The directories in which an [unconfirmed](VolumeInode::is_unconfirmed) inode was forgotten.
-    pub(super) dirs_with_forgotten_arrivals: HashSet<FileId>,
+    pub(crate) arrivals: super::arrivals::ArrivalMarks,
     pub(crate) next_ino: InodeNumber,
     pub(crate) growth: GrowthChecks,
     pub(super) releases: super::idle_inodes::InodeReleases,
@@ -171,7 +170,7 @@ impl InodeTable {
             vacated_paths: LruCache::new(VACATED_MAX),
             tenures: Default::default(),
             forgotten: ForgottenInodes::default(),
-            dirs_with_forgotten_arrivals: HashSet::new(),
+            arrivals: Default::default(),
             next_ino: FIRST_FRESH,
             growth: GrowthChecks::default(),
             previews: PreviewTable::default(),

@@ -34,6 +34,7 @@ use serde::{Deserialize, Serialize};
 use super::recover::restore_objects;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
+use crate::inodes::arrivals::ArrivalMarks;
 use crate::inodes::forgotten::ForgottenInode;
 use crate::inodes::index_form::{IndexForm, LocalIndex};
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
@@ -91,6 +92,7 @@ enum RestartSupplement {
     Index(RestartIndex),
     /// Forgotten inodes that were not in memory.
     Forgotten(Vec<(FileId, ForgottenInode)>),
+    Arrivals(ArrivalMarks),
 }
 
 /// The serialized [`IndexForm`] of an inode.
@@ -277,6 +279,7 @@ impl Volume {
             match read_frame(&mut from)? {
                 RestartSupplement::Index(index) => self.restore_index(index)?,
                 RestartSupplement::Forgotten(inodes) => self.lock().take_over_forgotten(inodes),
+                RestartSupplement::Arrivals(marks) => self.lock().arrivals = marks,
             }
         }
         self.remove_restart_file();
@@ -399,15 +402,15 @@ impl VolumeWorker<'_> {
         }
         let write_forgotten = |inodes| write_frame(&mut to, &RestartSupplement::Forgotten(inodes));
         table.forgotten.visit_spilled(write_forgotten)?;
+        let arrivals = RestartSupplement::Arrivals(table.hand_over_arrivals());
+        write_frame(&mut to, &arrivals)?;
         Ok(to.flush()?)
     }
 }
 
 impl InodeTable {
     fn take_over(&mut self, inodes: Vec<VolumeInode>, head: InodeTableHeader) {
-        for mut i in inodes {
-            // The file of a restart does not say which new files were renamed.
-            i.note_new_name();
+        for i in inodes {
             if i.is_write_passthrough() {
                 self.uncommitted.begin_passthrough(i.ino);
             }
