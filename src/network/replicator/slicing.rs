@@ -107,11 +107,15 @@ impl HistorySlicer<'_> {
                 continue;
             }
 
-            // A head comes only with the targets of its refs, in the last slice.
-            let others = queue.values().filter(|end| !self.want.contains(&end.id));
-            let here = Vec::from_iter(others.map(|end| (end.id, end.head.stamp.dot())));
+            // A head comes only with the targets of its refs, in the last slice. Its parents stand in for it.
+            let is_head = |commit: &RecordCommit| self.want.contains(&commit.id);
+            let heads = queue.values().filter(|commit| is_head(commit));
+            let parents = heads.flat_map(|head| head.frontier.iter().filter_map(read_missing));
+            let parents = Vec::from_iter(parents.map(|(_, parent)| parent));
+            let others = queue.values().chain(&parents).filter(|end| !is_head(end));
+            let here = BTreeMap::from_iter(others.map(|end| (end.id, end.head.stamp.dot())));
             if !here.is_empty() {
-                ends.push(here);
+                ends.push(Vec::from_iter(here));
                 objects = 0;
             }
         }
@@ -210,11 +214,15 @@ mod tests {
             let state = RecordState::empty(RecordStore::new(&objects, &cache)).unwrap();
             let mut latest: [Option<RecordCommit>; BRANCHES] = Default::default();
             let mut commits = Vec::new();
-            for _ in 0..count {
-                let own = rng.usize(..BRANCHES);
+            // In some histories the first branch ends early, and nobody merges it.
+            let has_lone_branch = rng.bool();
+            for step in 0..count {
+                let own = rng.usize(usize::from(has_lone_branch && step > count / 2)..BRANCHES);
                 let seq = latest[own].as_ref().map_or(0, |last| last.head.stamp.seq) + 1;
                 let branch = BranchId(own as u64);
-                let parents = (0..BRANCHES).filter(|at| *at == own || rng.u8(..4) == 0);
+                let may_merge = |at| !has_lone_branch || at > 0 && own > 0;
+                let parents =
+                    (0..BRANCHES).filter(|at| *at == own || may_merge(*at) && rng.u8(..4) == 0);
                 let parents = Vec::from_iter(parents.filter_map(|at| latest[at].as_ref()));
                 let own_dot = [(branch, seq)];
                 let admitted = parents.iter().filter(|_| is_honest || rng.bool());
@@ -251,9 +259,13 @@ mod tests {
             }
         }
 
-        /// Fetches the last commits in slices, and checks each closure. Returns the record commits of each slice.
+        /// Fetches the last commit of each branch in slices, and checks each closure. Returns the record commits of each slice.
         fn fetch(&self, known: Option<&RecordCommit>) -> Vec<usize> {
-            let want = Vec::from_iter(self.commits.iter().rev().take(2).map(|commit| commit.id));
+            let by_branch = self
+                .commits
+                .iter()
+                .map(|commit| (commit.head.stamp.branch, commit.id));
+            let want = Vec::from_iter(BTreeMap::from_iter(by_branch).into_values());
             let heads = Vec::from_iter(known.map(|commit| commit.id));
             let seen = known.map(|commit| commit.head.seen.clone());
             let slicer = HistorySlicer {

@@ -18,6 +18,7 @@ use gix_pack::data::Entry;
 
 pub use self::builder::QuarantineBuilder;
 pub use self::slices::QuarantinedSlices;
+pub(super) use self::slices::finish_admission;
 use super::batch::{BatchedObject, ObjectBatch, ObjectForm};
 use super::check;
 use super::closure::{self, MissingObjects, verify};
@@ -472,9 +473,8 @@ impl QuarantinedPack {
         let shallow = slices.verify_with_last(repo, &self, want, removed)?;
         sync_existing()?;
         repo.add_shallow(shallow)?;
-        slices.move_into(repo)?;
         let prune_count = repo.prune_count();
-        repo.install(self.pack.index_and_sync()?)?;
+        slices.install_with_last(repo, self.pack.index_and_sync()?)?;
         // The merge reads these next, and the next fetch needs the trees as its bases.
         if self.ids.len() <= CACHED_PACK_OBJECTS_MAX {
             for (id, object) in self.structure.into_objects() {

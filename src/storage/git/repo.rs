@@ -123,6 +123,7 @@ impl BareRepo {
     /// Fails on I/O errors.
     pub fn open(path: &Path) -> io::Result<Self> {
         super::prune::finish(path)?;
+        super::incoming::finish_admission(path)?;
         super::repair::index_lone_packs(path)?;
         sweep(&path.join("incoming"), &path.join("objects/pack"))?;
         super::repair::rebuild_small_indexes(path)?;

@@ -111,7 +111,10 @@ impl PeerFetch {
         // Sequence numbers mislead the peer if two commits share a dot. Heads mislead the peer if it
         // has not received the same cuts. A request that names less gets more.
         let nothing = (!self.volume.removals()?.is_empty()).then(HaveSet::default);
-        let mut fallbacks = have.without_seen().into_iter().chain(nothing);
+        // Even a new node repeats its request, because the base of a delta may be purged or cut off.
+        let by_heads = have.without_seen().unwrap_or_else(|| have.clone());
+        let nothing = nothing.filter(|nothing| *nothing != by_heads);
+        let mut fallbacks = std::iter::once(by_heads).chain(nothing);
 
         let mut terms = StreamTerms {
             uses_held_bases: true,

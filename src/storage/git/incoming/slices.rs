@@ -12,17 +12,21 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use cellfs_base::durable;
 use cellfs_base::id::Oid;
+use cellfs_base::io_error::ignore_not_found;
 use serde::{Deserialize, Serialize};
 use tempfile::TempPath;
 
 use super::{IncomingError, QuarantinedPack, format_error};
 use crate::git::closure::{ClosureGaps, find_gaps};
 use crate::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, RemovedObjects};
-use crate::git::pack::move_pack;
+use crate::git::pack::{SyncedPack, move_pack};
 use crate::git::repo::BareRepo;
 
 const LIST_FILE: &str = "slices";
+/// In the receiving repository, has the packs of a complete fetch while they are moved.
+const ADMITTED_DIR: &str = "incoming/admitted";
 /// A repository opens only a few thousand packs.
 const SLICES_MAX: usize = 4000;
 
@@ -62,7 +66,10 @@ impl QuarantinedSlices {
 
         let store = BareRepo::create(dir)?;
         let list: SliceList = store.load_derived(LIST_FILE).unwrap_or_default();
-        let files = list.packs.iter().flat_map(|name| files_of(&store, name));
+        let files = list
+            .packs
+            .iter()
+            .flat_map(|name| files_of(&store.pack_dir(), name));
         let listed = BTreeSet::from_iter(files);
         if !listed.iter().all(|file| file.exists()) {
             return Err(io::Error::other("a received pack has disappeared"));
@@ -177,22 +184,56 @@ impl QuarantinedSlices {
         Ok(shallow)
     }
 
-    /// Makes the slices visible. The oldest goes first, so a crash leaves no object without those that it names.
-    pub(super) fn move_into(self, repo: &BareRepo) -> io::Result<()> {
-        let Some(store) = &self.store else {
-            return Ok(());
-        };
-        let moved = self.list.packs.iter().try_for_each(|name| {
-            let [pack, index] = files_of(store, name).map(TempPath::try_from_path);
+    /// Makes the slices and the last pack visible. After a crash, the repository has all of them or none.
+    pub(super) fn install_with_last(self, repo: &BareRepo, last: SyncedPack) -> io::Result<()> {
+        if self.is_empty() {
+            return repo.install(last);
+        }
+
+        let names = self.seal(repo, last)?;
+        // The oldest goes first, so that a failure leaves no object without those that it names.
+        let admitted = repo.path().join(ADMITTED_DIR);
+        let moved = names.iter().try_for_each(|name| {
+            let [pack, index] = files_of(&admitted, name).map(TempPath::try_from_path);
             move_pack(pack?, index?, name, &repo.pack_dir())
         });
         repo.refresh();
-        moved
+        moved.and(fs::remove_dir_all(admitted))
+    }
+
+    /// Puts all packs into [`ADMITTED_DIR`] in one step. Returns their names, the oldest first.
+    fn seal(self, repo: &BareRepo, last: SyncedPack) -> io::Result<Vec<String>> {
+        let packs = self.store.expect("a slice has a store").pack_dir();
+        let mut names = self.list.packs;
+        if !names.iter().any(|name| name == last.name()) {
+            names.push(last.name().to_owned());
+        }
+        last.install(&packs)?;
+
+        let admitted = repo.path().join(ADMITTED_DIR);
+        ignore_not_found(fs::remove_dir_all(&admitted))?;
+        fs::rename(packs, admitted)?;
+        durable::sync_dir(&repo.incoming_dir())?;
+        Ok(names)
     }
 }
 
-fn files_of(store: &BareRepo, name: &str) -> [PathBuf; 2] {
-    ["pack", "idx"].map(|extension| store.pack_dir().join(format!("{name}.{extension}")))
+/// Installs the verified packs that a crash has left on their way into the repository.
+pub(in crate::git) fn finish_admission(repo: &Path) -> io::Result<()> {
+    let files = match fs::read_dir(repo.join(ADMITTED_DIR)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        files => files?,
+    };
+    let pack_dir = repo.join("objects/pack");
+    for file in files {
+        let file = file?;
+        fs::rename(file.path(), pack_dir.join(file.file_name()))?;
+    }
+    durable::sync_dir(&pack_dir)
+}
+
+fn files_of(dir: &Path, name: &str) -> [PathBuf; 2] {
+    ["pack", "idx"].map(|extension| dir.join(format!("{name}.{extension}")))
 }
 
 /// See [`QuarantinedSlices::layered_over`].
@@ -318,6 +359,28 @@ mod tests {
     }
 
     #[test]
+    fn the_next_start_completes_an_interrupted_move() {
+        for moved_files in 0..=8 {
+            let history = SlicedHistory::new();
+            let receiver = &history.receiver;
+            (0..3).for_each(|at| history.add(at, None));
+            let last = history.receive(3, None).pack.index_and_sync().unwrap();
+            let names = history.open().seal(receiver, last).unwrap();
+            let admitted = receiver.path().join(ADMITTED_DIR);
+            let files = names.iter().flat_map(|name| files_of(&admitted, name));
+            for file in files.take(moved_files) {
+                fs::rename(&file, receiver.pack_dir().join(file.file_name().unwrap())).unwrap();
+            }
+
+            let reopened = BareRepo::open(receiver.path()).unwrap();
+            for id in history.commits.iter().chain(&history.blobs) {
+                assert!(reopened.has(id).unwrap(), "after {moved_files} files");
+            }
+            assert!(!admitted.exists());
+        }
+    }
+
+    #[test]
     fn what_a_slice_lacks_needs_a_cut_or_a_purge() {
         let history = SlicedHistory::new();
         history.add(1, Some(history.blobs[1]));
@@ -362,7 +425,7 @@ mod tests {
         assert_eq!(history.list_visible(), [false; 4]);
 
         let slices = history.open();
-        let [pack, _] = files_of(slices.store.as_ref().unwrap(), &slices.list.packs[0]);
+        let [pack, _] = files_of(&slices.store.unwrap().pack_dir(), &slices.list.packs[0]);
         fs::remove_file(pack).unwrap();
         assert!(QuarantinedSlices::open(&history.dir()).is_err());
     }
