@@ -552,6 +552,8 @@ impl BareRepo {
             let found = Find::try_find(h, id, &mut data).map_err(|e| ObjectError::store(AT, e))?;
             Ok(found.map(|(object, _)| object.kind))
         })?;
+        // gix resolves deltas in this buffer, and the caches count only its length.
+        data.shrink_to_fit();
         Ok(kind.map(|kind| (kind, data)))
     }
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::sync::lock;
+use cellfs_base::sys;
 use cellfs_base::thresholds::Thresholds;
 use cellfs_network::replicator::exchange::{self, HaveSet, oid_to_bytes};
 use cellfs_network::replicator::slicing::{HistorySlicer, SliceEnds};
@@ -159,6 +160,12 @@ impl<'a> ResponsePlanner<'a> {
             None => (SliceHeader::default(), self.list_all()?),
         };
         let plan = SendPlan::new(self.volume.repo(), &missing, uses_held_bases);
+        drop(missing);
+        if !slice.ends.is_empty() {
+            // Each slice is planned on another thread, whose arena would keep as much again until the next upkeep.
+            sys::release_free_memory();
+        }
+
         let planned = Arc::new(PlannedStream { key, slice, plan });
         if began.elapsed() >= SLOW_PLAN_TIME {
             KEPT_PLANS.keep(key, planned.clone());
