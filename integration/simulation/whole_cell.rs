@@ -323,6 +323,14 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
          forget-stolen n1 n2; free-room n1 purge b/2; write-until-full n1 stop; protect n1 off; settle; \
          write n1 b/1 large; write-until-full n1 run; write-until-full n3 stop; free-room n1 purge b/1",
     ),
+    // The list of expected files seemed older than the node's start, so a clean stop counted as a crash.
+    (
+        39576,
+        "join n2 share; join n3 share; settle; write n2 a/2 large; write n3 b/2 small; stop n1; count n2; \
+         write n2 a/1 small; settle; stop n2; settle; write n2 b/1 large; stall n1 threads; delete n2 b/1; \
+         write n3 b/2 large; purge n2 b/1 whole; pass-month; remove-volume n3 large; settle; \
+         policy n3 second+history; write n3 b/1 large; remove-file n2 stop",
+    ),
 ];
 
 #[test]

@@ -77,6 +77,12 @@ impl StopRecord {
         (read_lock_time(state_dir).ok()? == record.locked_at).then_some(record)
     }
 
+    /// Returns whether the stop has recorded a file.
+    #[must_use]
+    pub fn has(&self, path: &Path) -> bool {
+        self.files.iter().any(|file| file.path == path)
+    }
+
     /// Takes a file out of the record, so that a command can change the file while the node is stopped.
     ///
     /// # Errors

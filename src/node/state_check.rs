@@ -118,8 +118,9 @@ pub(super) fn record_stop(state: &Path) {
         tracing::warn!(%error, "cannot list the state files, so the next start may not notice a lost one");
     }
     let recorded = STATE_FILES.iter().filter(|file| file.is_recorded_at_stop());
-    let paths = recorded.flat_map(|file| file.list_in(state));
-    if let Err(error) = StopRecord::write(state, paths.collect()) {
+    let mut paths = Vec::from_iter(recorded.flat_map(|file| file.list_in(state)));
+    paths.push(PathBuf::from(expected::FILE_NAME));
+    if let Err(error) = StopRecord::write(state, paths) {
         tracing::warn!(%error, "cannot record the clean stop, so the next start treats it as a crash");
     }
 }
@@ -159,7 +160,9 @@ pub(super) struct LastRun {
 impl LastRun {
     pub(super) fn read(state: &Path) -> Self {
         let stop = StopRecord::read(state);
-        let activity = if stop.is_some() && !expected::is_outdated(state) {
+        // An earlier release records its stop, but leaves the list as it was.
+        let has_list = |stop: &StopRecord| stop.has(Path::new(expected::FILE_NAME));
+        let activity = if stop.as_ref().is_some_and(has_list) {
             NodeActivity::Stopped
         } else {
             NodeActivity::Running
@@ -422,6 +425,35 @@ mod tests {
         check(state).unwrap();
         let notes = DamageNotes::in_dir(state).list_warnings();
         assert!(matches!(&notes[..], [note] if note.contains("journal is empty")));
+    }
+
+    #[test]
+    fn a_lost_segment_is_named_after_this_release_has_stopped_even_if_the_clock_went_back() {
+        for is_earlier_release_last in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let state = dir.path();
+            let journal = state.join("volumes/cell/journal");
+            fs::create_dir_all(&journal).unwrap();
+            for path in [
+                state.join("lock"),
+                journal.join("1.log"),
+                journal.join("2.log"),
+            ] {
+                fs::write(path, "1").unwrap();
+            }
+            record_stop(state);
+            let list = fs::File::open(state.join(expected::FILE_NAME)).unwrap();
+            list.set_modified(std::time::UNIX_EPOCH).unwrap();
+            if is_earlier_release_last {
+                StopRecord::write(state, Vec::new()).unwrap();
+            }
+
+            fs::remove_file(journal.join("1.log")).unwrap();
+            check(state).unwrap();
+            let notes = DamageNotes::in_dir(state).list_warnings();
+            let is_named = notes.iter().any(|note| note.contains("1.log is missing"));
+            assert_eq!(is_named, !is_earlier_release_last, "{notes:?}");
+        }
     }
 
     #[test]

@@ -92,13 +92,6 @@ pub fn renew(state: &Path, activity: NodeActivity) -> io::Result<()> {
     write(state, &paths)
 }
 
-/// Returns whether a node has started since the list was written. That was a release which does not keep the list.
-#[must_use]
-pub fn is_outdated(state: &Path) -> bool {
-    let read_time = |name: &str| state.join(name).metadata().ok()?.modified().ok();
-    read_time(FILE_NAME) < read_time("lock")
-}
-
 /// Lists the directories of the volumes that have files in the list, whether or not they still exist.
 #[must_use]
 pub fn list_volumes(state: &Path) -> BTreeSet<PathBuf> {
