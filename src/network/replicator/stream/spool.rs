@@ -89,7 +89,8 @@ pub fn list(dir: &Path) -> Vec<PathBuf> {
 
 fn remove(path: &Path) {
     let slices = ignore_not_found(fs::remove_dir_all(path.with_extension(SLICES_EXTENSION)));
-    if let Err(error) = slices.and(ignore_not_found(fs::remove_file(path))) {
+    let file = ignore_not_found(fs::remove_file(path));
+    if let Err(error) = slices.and(file) {
         tracing::warn!(path = %path.display(), %error, "cannot remove an unfinished fetch");
     }
 }

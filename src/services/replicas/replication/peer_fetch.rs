@@ -285,7 +285,8 @@ impl PeerFetch {
             .heads
             .iter()
             .all(|head| offered.ids.contains(&head.id));
-        if !slices.is_empty() && !(offered.is_sliced && has_all_heads) {
+        let can_continue_slices = offered.is_sliced && has_all_heads;
+        if !slices.is_empty() && !can_continue_slices {
             return Err(FetchError::NotHere);
         }
 

@@ -2,7 +2,7 @@
 //!
 //! The response to a `ClosureRequest` is `count u32 le | the requested ids that the peer has`,
 //! followed by a pack unless the count is zero. A `StreamRequest` gets a
-//! [`cellfs_network::replicator::stream`] in place of the pack. A `SliceRequest` gets a [`SliceHeader`] before that stream.
+//! [`cellfs_network::replicator::stream`] in place of the pack. A `SliceRequest` gets a `SliceHeader` before that stream.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;

@@ -198,7 +198,9 @@ impl QuarantinedSlices {
             move_pack(pack?, index?, name, &repo.pack_dir())
         });
         repo.refresh();
-        moved.and(fs::remove_dir_all(admitted))
+        // What a failure leaves must not wait for the next start, because a prune may remove its base meanwhile.
+        let removed = fs::remove_dir_all(admitted);
+        moved.and(removed)
     }
 
     /// Puts all packs into [`ADMITTED_DIR`] in one step. Returns their names, the oldest first.
