@@ -18,6 +18,7 @@ use cellfs_base::jobs;
 use cellfs_base::jobs::Jobs;
 use cellfs_base::sync::lock;
 use cellfs_control::failure::CommandResult;
+use cellfs_volume::error::VolumeError;
 use cellfs_volume::{Volume, VolumeResult};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -196,14 +197,21 @@ impl ScrubService {
     /// Starts fetching the missing chunks of wanted files, old versions and objects.
     fn repair(&self, v: &Arc<Volume>) -> VolumeResult<()> {
         self.packs.repairs.fetch_add(1, Ordering::Relaxed);
-        let damaged = list_damaged(v);
-        for head in &damaged {
-            let sha256 = v.large_files().manifest_head(head)?.sha256;
+        let mut damaged = HashSet::new();
+        for head in list_damaged(v) {
+            let sha256 = v.large_files().manifest_head(&head)?.sha256;
             let entry = self.objects.catalog.entry(v.name(), &sha256.0)?;
-            if entry.is_some_and(|entry| entry.fate != ObjectFate::Deleted)
-                && self.keep.keeps_all_objects(v)
-            {
-                self.keep.transfers.keep(v.name(), vec![(*head, None)]);
+            let is_object = entry.is_some_and(|entry| entry.fate != ObjectFate::Deleted);
+            if is_object && self.keep.keeps_all_objects(v) {
+                self.keep.transfers.keep(v.name(), vec![(head, None)]);
+            }
+
+            let purge = v.remover().check_large_not_purged(&sha256);
+            if !is_object && matches!(purge, Err(VolumeError::Purged)) {
+                // The list of copies has lost the record of the erasure, and no member has the content.
+                v.large_files().mark_cached(&[head])?;
+            } else {
+                damaged.insert(head);
             }
         }
         lock(&*self.keep.keep_state(v)?).damaged = damaged;
