@@ -331,6 +331,21 @@ const FORMER_VIOLATIONS: &[(u64, &str)] = &[
          write n3 b/2 large; purge n2 b/1 whole; pass-month; remove-volume n3 large; settle; \
          policy n3 second+history; write n3 b/1 large; remove-file n2 stop",
     ),
+    // A damaged list of copies made a purged file count as a replica, which no scrub could repair.
+    (
+        41164,
+        "join n2 share; join n3 share; settle; write n2 b/1 small; write n1 b/2 large; \
+         join-and-read n4 none plain; kill n4; start n4; cut-one-way n3; crash n3 convert a/1 small; \
+         ask-leader n1 a/1 large lazy; settle; write n1 b/1 large; write n2 b/2 small; add n1 small command; \
+         free-room n1 purge b/1; flip-bit n2",
+    ),
+    // A voter with a small cache evicted the large file of a proposal before it had admitted the commit.
+    (
+        41232,
+        "join n2 share; join n3 none; settle; forget n1 n3; write n1 a/1 large; settle; replicas n1 2; settle; \
+         order n1 a on; write-voted n1 a/1; write n1 a/1 large; put n2 a/2 small 1; link slow; \
+         purge n1 a/1 before; sync n1 never 1; gc n1; gc n1; voters n1 self; write-voted n2 a/2",
+    ),
 ];
 
 #[test]

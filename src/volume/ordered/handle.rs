@@ -89,6 +89,8 @@ pub struct OrderedDirectories {
     board: Arc<LeaseBoard>,
     /// The latest proposal of each other node that this node has stored as a voter.
     proposals_of_others: Mutex<BTreeMap<NodeId, Oid>>,
+    /// The manifests of the large files that this node has stored as a voter, each with its proposal.
+    proposed_content: Mutex<BTreeMap<Oid, OrderedHead>>,
 }
 
 impl OrderedDirectories {
@@ -97,6 +99,7 @@ impl OrderedDirectories {
             handles,
             board,
             proposals_of_others: Mutex::default(),
+            proposed_content: Mutex::default(),
         }
     }
 
@@ -398,6 +401,28 @@ impl OrderedDirectories {
     /// Keeps the objects of another node's proposal through prunes, until the same node proposes again.
     pub fn keep_proposal(&self, node: NodeId, head: Oid) {
         lock(&self.proposals_of_others).insert(node, head);
+    }
+
+    /// Keeps the large files of another node's proposal in the cache. No rule wants them before the view has them.
+    pub fn keep_proposed_content(&self, proposal: OrderedHead, manifests: &[Oid]) {
+        let mut content = lock(&self.proposed_content);
+        // A node that begins another branch has given up the proposals of the former one.
+        content.retain(|_, earlier| {
+            earlier.node != proposal.node || earlier.dot.branch == proposal.dot.branch
+        });
+        content.extend(manifests.iter().map(|manifest| (*manifest, proposal)));
+    }
+
+    /// Returns whether [`Self::keep_proposed_content`] keeps a large file.
+    #[must_use]
+    pub fn is_proposed_content(&self, manifest: &Oid) -> bool {
+        lock(&self.proposed_content).contains_key(manifest)
+    }
+
+    /// Leaves the large files of admitted proposals to the rules, which the caller must apply before any eviction.
+    pub fn release_admitted_content(&self) {
+        let view = self.handles.store.view();
+        lock(&self.proposed_content).retain(|_, proposal| !view.contains(&[proposal.dot]));
     }
 
     /// Lists the proposed commits that the repository must keep.

@@ -137,12 +137,18 @@ impl CommitCourier {
                 .heads
                 .iter()
                 .for_each(|head| volume.ordered().keep_proposal(from, head.id));
-            for manifest in &request.large {
+            let manifests = Vec::from_iter(request.large.iter().copied().map(Oid::from));
+            if let Some(proposal) = request.heads.last() {
+                volume
+                    .ordered()
+                    .keep_proposed_content(*proposal, &manifests);
+            }
+            for manifest in &manifests {
                 // A retained file outside the view would be dropped before the commit is admitted.
                 volume
                     .large_files()
-                    .mark_cached_unless_retained(&[Oid::from(*manifest)])?;
-                volume.large_files().fetch_all(&Oid::from(*manifest))?;
+                    .mark_cached_unless_retained(&[*manifest])?;
+                volume.large_files().fetch_all(manifest)?;
             }
             if !request.large.is_empty() {
                 volume.chunks()?.flush().map_err(CommandError::failed)?;

@@ -154,6 +154,7 @@ impl EvictionService {
     /// unwanted files that were never complete as cached.
     fn list_unwanted(&self, v: &Arc<Volume>) -> VolumeResult<Vec<Oid>> {
         let state = self.keep.keep_state(v)?;
+        v.ordered().release_admitted_content();
         // A number of copies must be known before a file counts as surplus.
         self.keep.scan_now(v)?;
         let (wanted, shown, keeps_old_versions) = {
@@ -216,6 +217,10 @@ impl EvictionService {
         }
         let mut named: HashMap<Sha256, (Oid, u64)> = HashMap::new();
         for head in v.large_files().cached_only_files() {
+            // This node has told the author, as a voter, that the file is on its disk.
+            if v.ordered().is_proposed_content(&head) {
+                continue;
+            }
             match v.large_files().manifest_head(&head) {
                 Ok(manifest) => drop(named.insert(manifest.sha256, (head, manifest.len))),
                 Err(error) => {
