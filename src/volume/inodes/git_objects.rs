@@ -15,6 +15,7 @@ use cellfs_model::record::model::FileKind;
 use super::git_gate::GitGate;
 use super::inode::{InodeNumber, VolumeInode};
 use super::inode_table::InodeTable;
+use super::uncommitted::WritePosition;
 
 /// The objects are committed after this time, or once they have this size.
 const BATCH_WAIT: Duration = Duration::from_secs(10);
@@ -28,9 +29,24 @@ pub(crate) struct GitObjectBatch {
     git_dirs: BTreeSet<InodeNumber>,
     /// The time of the first change.
     since: Option<Instant>,
+    checked: CheckedWrites,
+}
+
+/// The beginning of the uncommitted writes that is known to consist of finished objects.
+#[derive(Clone, Copy, Debug, Default)]
+struct CheckedWrites {
+    until: WritePosition,
+    /// The size of those objects.
+    bytes: u64,
 }
 
 impl GitObjectBatch {
+    /// Returns whether the batch is young, and git still has its locks.
+    fn may_wait(&self, gate: &GitGate, now: Instant) -> bool {
+        self.since.is_some_and(|since| now < since + BATCH_WAIT)
+            && self.git_dirs.iter().all(|dir| gate.is_locked(*dir))
+    }
+
     /// Ends the batch after a plan that has not waited for it. The files that stay for another reason begin the next one.
     pub(crate) fn restart(&mut self, held: &BTreeSet<FileId>, now: Instant) {
         self.files.retain(|id| held.contains(id));
@@ -38,6 +54,7 @@ impl GitObjectBatch {
             *self = Self::default();
         } else {
             self.since = Some(now);
+            self.checked = CheckedWrites::default();
         }
     }
 }
@@ -94,9 +111,7 @@ impl InodeTable {
         now: Instant,
     ) -> Option<&HashSet<FileId>> {
         let batch = &self.git_objects;
-        if now >= batch.since? + BATCH_WAIT
-            || !batch.git_dirs.iter().all(|dir| gate.is_locked(*dir))
-        {
+        if !batch.may_wait(gate, now) {
             return None;
         }
 
@@ -114,14 +129,39 @@ impl InodeTable {
         (bytes < BATCH_BYTES && !is_relied_on).then_some(&batch.files)
     }
 
-    /// Returns whether all uncommitted changes are objects that wait.
-    pub(crate) fn has_only_waiting_git_objects(&self, gate: &GitGate, now: Instant) -> bool {
-        let Some(objects) = self.waiting_git_objects(gate, now) else {
+    /// Returns whether all uncommitted changes are objects that wait. The worker asks this many times a second, and
+    /// holds up the folder meanwhile, so each finished write is examined only once.
+    pub(crate) fn has_only_waiting_git_objects(&mut self, gate: &GitGate, now: Instant) -> bool {
+        let batch = &self.git_objects;
+        if !batch.may_wait(gate, now) {
             return false;
-        };
-        let changes = self.uncommitted.changes().iter();
-        let changed = changes.filter_map(|pending| pending.change.id());
-        let mut files = changed.chain(self.dirty_inodes().map(VolumeInode::id));
-        files.all(|id| objects.contains(&id))
+        }
+        let mut checked = batch.checked;
+        let changes = self.uncommitted.changes_after(checked.until).iter();
+        let mut changed = changes.filter_map(|pending| pending.change.id());
+        if !changed.all(|id| batch.files.contains(&id)) {
+            return false;
+        }
+
+        let mut bytes = checked.bytes;
+        let mut is_finished = true;
+        for (position, ino) in self.uncommitted.list_dirty_after(checked.until) {
+            let Some(inode) = self.inodes.get(&ino) else {
+                continue;
+            };
+            if !batch.files.contains(&inode.id()) {
+                return false;
+            }
+            bytes += inode.data.len();
+            is_finished &= inode.writers == 0;
+            if is_finished {
+                checked = CheckedWrites {
+                    until: position,
+                    bytes,
+                };
+            }
+        }
+        self.git_objects.checked = checked;
+        bytes < BATCH_BYTES
     }
 }

@@ -350,6 +350,23 @@ impl UncommittedWrites {
         &self.changes
     }
 
+    /// Like [`Self::changes`], without those up to a position.
+    pub(crate) fn changes_after(&self, position: WritePosition) -> &[PendingChange] {
+        let is_earlier = |pending: &PendingChange| pending.position <= position;
+        &self.changes[self.changes.partition_point(is_earlier)..]
+    }
+
+    /// Lists the inodes whose first uncommitted write follows a position, in the order of those writes.
+    pub(crate) fn list_dirty_after(
+        &self,
+        position: WritePosition,
+    ) -> Vec<(WritePosition, InodeNumber)> {
+        let all = self.dirty.iter().map(|(ino, dirty)| (dirty.position, *ino));
+        let mut later = Vec::from_iter(all.filter(|(first, _)| *first > position));
+        later.sort_unstable();
+        later
+    }
+
     /// Returns the names that differ from the view, by journal entry.
     pub(crate) fn names(&self) -> &BTreeMap<u64, Vec<PendingName>> {
         &self.names
