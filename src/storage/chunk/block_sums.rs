@@ -6,7 +6,8 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-const BLOCK_BYTES: usize = 16 << 10;
+/// The length of a block. A read needs room for up to two blocks beyond what it returns.
+pub(crate) const BLOCK_BYTES: usize = 16 << 10;
 
 /// The CRC-32 of each block of a chunk or a blob.
 #[derive(Debug)]
@@ -38,16 +39,21 @@ impl BlockSums {
         let first_block = wanted.start / BLOCK_BYTES;
         let start = first_block * BLOCK_BYTES;
         let end = wanted.end.next_multiple_of(BLOCK_BYTES).min(self.len);
-        let mut blocks = vec![0; end - start];
-        let is_intact = file.read_exact_at(&mut blocks, base + start as u64).is_ok()
+        let old_len = out.len();
+        out.resize(old_len + end - start, 0);
+        let blocks = &mut out[old_len..];
+        let is_intact = file.read_exact_at(blocks, base + start as u64).is_ok()
             && blocks
                 .chunks(BLOCK_BYTES)
                 .zip(&self.sums[first_block..])
                 .all(|(block, sum)| crc32fast::hash(block) == *sum);
-        if is_intact {
-            out.extend_from_slice(&blocks[wanted.start - start..wanted.end - start]);
+        if !is_intact {
+            out.truncate(old_len);
+            return false;
         }
-        is_intact
+        out.truncate(old_len + wanted.end - start);
+        out.drain(old_len..old_len + wanted.start - start);
+        true
     }
 }
 
@@ -69,10 +75,11 @@ mod tests {
         for _ in 0..500 {
             let start = rng.usize(..content.len());
             let end = start + rng.usize(1..2 * BLOCK_BYTES);
-            let mut out = Vec::new();
+            let mut out = vec![9];
             let is_intact = sums.read(&file, 7, start as u64..end as u64, &mut out);
             assert_eq!(is_intact, end <= BLOCK_BYTES || start >= 2 * BLOCK_BYTES);
             let expected = &content[start..end.min(content.len())];
+            assert_eq!(out.remove(0), 9);
             assert!(out == if is_intact { expected } else { &[] });
         }
     }

@@ -30,6 +30,7 @@ use cellfs_storage::chunk::patch;
 use cellfs_storage::chunk::store::CHECK_LIFETIME;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use lru::LruCache;
+use rustix::buffer::spare_capacity;
 
 use super::inode::{InodeContent, InodeNumber, VolumeInode};
 use super::inode_table::InodeTable;
@@ -128,20 +129,16 @@ pub(crate) fn copy_range(bytes: &[u8], at: u64, len: u32) -> Vec<u8> {
 /// # Errors
 /// Fails on an I/O error.
 pub fn read_at(file: &File, at: u64, len: u64) -> VolumeResult<Vec<u8>> {
-    let mut buf = vec![0; usize::try_from(len).map_err(std::io::Error::other)?];
-    let mut done = 0;
-    while let Some(unfilled) = buf.get_mut(done..)
-        && !unfilled.is_empty()
-    {
-        let n =
-            rustix::io::retry_on_intr(|| rustix::io::pread(file, &mut *unfilled, at + done as u64))
-                .map_err(std::io::Error::from)?;
-        if n == 0 {
+    let len = usize::try_from(len).map_err(std::io::Error::other)?;
+    let mut buf = Vec::with_capacity(len);
+    while buf.len() < len {
+        let offset = at + buf.len() as u64;
+        let read = || rustix::io::pread(file, spare_capacity(&mut buf), offset);
+        if rustix::io::retry_on_intr(read).map_err(std::io::Error::from)? == 0 {
             break;
         }
-        done += n;
     }
-    buf.truncate(done);
+    buf.truncate(len);
     Ok(buf)
 }
 

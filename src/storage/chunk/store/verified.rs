@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use lru::LruCache;
 
 use super::maintenance::{ChunkScrubResult, ScrubItem};
 use super::{ChunkError, ChunkLocation, ChunkStore, io_error};
-use crate::chunk::block_sums::BlockSums;
+use crate::chunk::block_sums::{BLOCK_BYTES, BlockSums};
 use crate::chunk::{ChunkId, Sha256};
 
 /// How long a check lets programs read content past the node.
@@ -137,7 +138,9 @@ impl ChunkStore {
         range: Range<u64>,
     ) -> Result<Option<Vec<u8>>, ChunkError> {
         let to_usize = |offset: u64| usize::try_from(offset).unwrap_or(usize::MAX);
-        let mut out = Vec::with_capacity(to_usize(range.end.saturating_sub(range.start)));
+        let len = to_usize(range.end.saturating_sub(range.start));
+        let mut out = Vec::with_capacity(len.saturating_add(2 * BLOCK_BYTES));
+        let mut bytes = Vec::new();
         let mut at = range.start;
         while at < range.end {
             let Some((item, is_checked)) = self.find_chunk_at(sha256, head, at) else {
@@ -151,12 +154,16 @@ impl ChunkStore {
                 continue;
             }
 
-            let mut result = ChunkScrubResult::default();
-            let verified = self.scrub_chunk(&item, &mut result);
-            let Some(bytes) = verified.map_err(io_error("read a container"))? else {
-                self.record_damage();
-                return Ok(None);
-            };
+            // The kernel reads ahead only for a descriptor that stays open.
+            bytes.resize(item.len as usize, 0);
+            if file.read_exact_at(&mut bytes, item.at).is_err() || ChunkId::of(&bytes) != item.id {
+                let verified = self.scrub_chunk(&item, &mut ChunkScrubResult::default());
+                let Some(verified) = verified.map_err(io_error("read a container"))? else {
+                    self.record_damage();
+                    return Ok(None);
+                };
+                bytes = verified;
+            }
             self.block_sums.add(item.id, &bytes);
             self.note_check(item.location);
             out.extend_from_slice(&bytes[to_usize(part.start)..to_usize(part.end)]);
