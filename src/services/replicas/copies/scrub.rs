@@ -206,8 +206,10 @@ impl ScrubService {
                 self.keep.transfers.keep(v.name(), vec![(head, None)]);
             }
 
+            // Until a purge is applied, its content also counts as purged at the paths that keep it.
+            let is_settled = v.remover().has_applied_purges();
             let purge = v.remover().check_large_not_purged(&sha256);
-            if !is_object && matches!(purge, Err(VolumeError::Purged)) {
+            if !is_object && is_settled && matches!(purge, Err(VolumeError::Purged)) {
                 // The list of copies has lost the record of the erasure, and no member has the content.
                 v.large_files().mark_cached(&[head])?;
             } else {
