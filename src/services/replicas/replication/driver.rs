@@ -410,7 +410,11 @@ impl ReplicationDriver<'_> {
             }
             peers::PeerEvent::Lagged { .. } => self.sweep(),
             peers::PeerEvent::Left { node, .. } if node == self.service.members.id() => {
-                tracing::error!("this node is no longer a member of the cell");
+                if self.service.members.is_leaving() {
+                    tracing::info!("this node has left the cell");
+                } else {
+                    tracing::error!("this node is no longer a member of the cell");
+                }
             }
             other => tracing::debug!(?other, "cell"),
         }
