@@ -159,6 +159,18 @@ impl<'a> StateDirectory<'a> {
         Ok(entry.filter(|entry| entry.kind != FileKind::Dir))
     }
 
+    /// Lists the conflict copies of the file at a path.
+    pub(crate) fn list_copies(&self, path: &[u8]) -> RecordResult<Vec<VisibleEntry>> {
+        let (parent, name) = split_last_name(path);
+        let Ok(name) = EntryName::new(name) else {
+            return Ok(Vec::new());
+        };
+        let dirs = self.subdirectory(parent)?.dirs;
+        let mut entries = visible::entries_for_name(self.at.src, self.at.state, &dirs, &name)?;
+        entries.retain(|entry| entry.role != EntryRole::Main);
+        Ok(entries)
+    }
+
     /// Lists the entries that are no conflict copies.
     pub(crate) fn list(&self) -> RecordResult<Vec<VisibleEntry>> {
         let mut entries = self.at.list(&self.dirs)?;

@@ -13,6 +13,7 @@ use super::sides::{
     PathVersions, RepositorySide, RepositorySides, WorkingTreeSides, content_of, for_both,
 };
 use super::staged::StagedChanges;
+use crate::merge::visible::VisibleEntry;
 use crate::record::RecordResult;
 use crate::record::git_tree::{EXECUTABLE, GITLINK};
 use crate::record::model::FileKind;
@@ -44,11 +45,22 @@ impl CheckoutOutcome<'_> {
         side: RepositorySide,
         path: &[u8],
     ) -> RecordResult<bool> {
+        self.is_file_of_index(repo, side, path, tree.sides[side].file(path)?)
+    }
+
+    /// Returns whether a side's index would give exactly `file` at a path.
+    fn is_file_of_index(
+        &self,
+        repo: &RepositorySides<'_>,
+        side: RepositorySide,
+        path: &[u8],
+        file: Option<VisibleEntry>,
+    ) -> RecordResult<bool> {
         let Some(index) = self.indexes[side] else {
             return Ok(false);
         };
         let entries = index.paths.get(path).map(Vec::as_slice);
-        let (staged, file) = match (entries, tree.sides[side].file(path)?) {
+        let (staged, file) = match (entries, file) {
             (None, file) => return Ok(file.is_none()),
             (Some([staged]), None) => return Ok(staged.object.skips_working_tree()),
             (Some([staged]), Some(file)) => (staged, file),
@@ -95,8 +107,11 @@ impl CheckoutOutcome<'_> {
         if self.are_commits_equal && !is_in_one {
             return Ok(false);
         }
-        if self.loser_staged.contains_key(path) || !self.matches_index(repo, tree, loser, path)? {
+        if self.loser_staged.contains_key(path) {
             return Ok(false);
+        }
+        if !self.matches_index(repo, tree, loser, path)? {
+            return self.is_commit_in_copy(repo, tree, path);
         }
         if self.has_loser_moved {
             return Ok(true);
@@ -104,6 +119,26 @@ impl CheckoutOutcome<'_> {
 
         // The loser may have undone an edit. That counts unless the winner has committed the edit.
         self.matches_index(repo, tree, self.winner, path)
+    }
+
+    /// Returns whether the loser shows an earlier edit of the winner, which has turned the file of the loser's commit
+    /// into a conflict copy. The join would merge that copy into the winner's next version, as if it were an edit.
+    fn is_commit_in_copy(
+        &self,
+        repo: &RepositorySides<'_>,
+        tree: &WorkingTreeSides<'_>,
+        path: &[u8],
+    ) -> RecordResult<bool> {
+        let loser = self.winner.other();
+        if PathVersions::read(&tree.base, &tree.sides, path)?.is_changed_by(loser) {
+            return Ok(false);
+        }
+        for copy in tree.sides[loser].list_copies(path)? {
+            if self.is_file_of_index(repo, loser, path, Some(copy))? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 

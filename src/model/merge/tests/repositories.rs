@@ -361,3 +361,26 @@ fn repository_with_an_unknown_extension_gets_no_repair() {
         }
     }
 }
+
+#[test]
+fn an_edit_that_was_taken_back_brings_no_other_branch_into_the_working_tree() {
+    let top = tempfile::tempdir().unwrap();
+    let mut git = start_world(top.path(), 0);
+    let steps = [
+        (0, "git switch -qc first; commit c"),
+        (1, "change c"),
+        (1, "git restore c; git switch -qc second; commit b"),
+    ];
+    let commits = steps.map(|(node, script)| {
+        let dir = git.nodes[node].dir.clone();
+        run_script(&dir, &format!("edit-{node}"), script);
+        git.commit_directory(node, RepositoryWork::read(&dir));
+        git.nodes[node].heads[0]
+    });
+
+    git.deliver(commits[1], 0);
+    assert!(git.show(0).contains(&"c".to_owned()), "the edits conflict");
+    git.deliver(commits[2], 0);
+    let check = "branch second; git diff --exit-code HEAD";
+    run_script(&git.nodes[0].dir, "check", check);
+}
