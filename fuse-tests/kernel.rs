@@ -96,19 +96,3 @@ fn files_travel_between_folders_and_outlive_a_kill() {
     a.stop();
     b.stop();
 }
-
-#[needs::user_mounts]
-#[test]
-fn new_and_long_files_ask_for_large_buffers() {
-    let lab = TestCluster::new();
-    let node = lab.first("n1");
-    for (len, block_bytes) in [(0, 1 << 20), (5000, 4096), (6 << 20, 1 << 20)] {
-        let path = node.at(len.to_string());
-        let content = fresh_noise(len);
-        fs::write(&path, &content).expect("written");
-        node.wait_committed();
-        assert_eq!(fs::metadata(&path).expect("there").blksize(), block_bytes);
-        assert!(fs::read(&path).expect("read") == content);
-    }
-    assert_eq!(fs::metadata(node.dir()).expect("there").blksize(), 4096);
-}

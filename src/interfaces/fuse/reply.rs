@@ -18,9 +18,6 @@ use super::FOREVER;
 
 /// Cache lifetime of relative snapshot names such as `10min`.
 const SNAPSHOT_NAME_TTL: Duration = Duration::from_secs(1);
-/// The longest read or write that the kernel sends in one request.
-const REQUEST_BYTES_MAX: u32 = 1 << 20;
-const PAGE_BYTES: u32 = 4096;
 
 pub(super) fn fail(op: &'static str, ino: u64, e: &VolumeError) -> Errno {
     let n = errno(e);
@@ -77,16 +74,6 @@ pub(super) fn file_type(kind: FileKind) -> FileType {
     }
 }
 
-/// Programs such as `cp` and `cat` size their buffers by this value, so it saves requests for new and for long files.
-fn preferred_block_bytes(stat: &InodeStat) -> u32 {
-    let may_be_long = stat.size == 0 || stat.size >= u64::from(REQUEST_BYTES_MAX);
-    if may_be_long && file_type(stat.kind) == FileType::RegularFile {
-        REQUEST_BYTES_MAX
-    } else {
-        PAGE_BYTES
-    }
-}
-
 pub(super) fn attr(s: &InodeStat) -> FileAttr {
     FileAttr {
         ino: INodeNo(s.ino),
@@ -105,7 +92,7 @@ pub(super) fn attr(s: &InodeStat) -> FileAttr {
             FileKind::CharDevice(n) | FileKind::BlockDevice(n) => n,
             _ => 0,
         },
-        blksize: preferred_block_bytes(s),
+        blksize: 4096,
         flags: 0,
     }
 }
