@@ -4,9 +4,9 @@
 //! [`BlockSums`] of what they touch. Only such reads and the scrub count as a check, whereas the arrival of a chunk and
 //! its transfer to a peer do not. Threads: any that may block.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use cellfs_base::sync::lock;
 use lru::LruCache;
 
 use super::maintenance::{ChunkScrubResult, ScrubItem};
-use super::{ChunkError, ChunkLocation, ChunkStore, io_error};
+use super::{ChunkError, ChunkLocation, ChunkStore, container, io_error};
 use crate::chunk::block_sums::{BLOCK_BYTES, BlockSums};
 use crate::chunk::{ChunkId, Sha256};
 
@@ -156,7 +156,10 @@ impl ChunkStore {
 
             // The kernel reads ahead only for a descriptor that stays open.
             bytes.resize(item.len as usize, 0);
-            if file.read_exact_at(&mut bytes, item.at).is_err() || ChunkId::of(&bytes) != item.id {
+            let is_intact = self.is_container_file(sha256, file)
+                && file.read_exact_at(&mut bytes, item.at).is_ok()
+                && ChunkId::of(&bytes) == item.id;
+            if !is_intact {
                 let verified = self.scrub_chunk(&item, &mut ChunkScrubResult::default());
                 let Some(verified) = verified.map_err(io_error("read a container"))? else {
                     self.record_damage();
@@ -169,6 +172,15 @@ impl ChunkStore {
             out.extend_from_slice(&bytes[to_usize(part.start)..to_usize(part.end)]);
         }
         Ok(Some(out))
+    }
+
+    /// Returns whether an open file still has the container's name. A check counts for the file of that name.
+    fn is_container_file(&self, sha256: &Sha256, file: &File) -> bool {
+        let named = fs::metadata(container::data_path(&self.dir, sha256));
+        let (Ok(named), Ok(open)) = (named, file.metadata()) else {
+            return false;
+        };
+        named.dev() == open.dev() && named.ino() == open.ino()
     }
 
     /// Returns the chunk at an offset of a complete container, and whether the chunk was verified lately.

@@ -67,6 +67,29 @@ fn a_large_file_is_hashed_once_and_only_then_gets_passthrough() {
 }
 
 #[test]
+fn a_read_of_a_replaced_container_does_not_vouch_for_the_new_one() {
+    ABOVE.set(TEST_THRESHOLD);
+    let dir = tempfile::tempdir().unwrap();
+    let volume = volume(dir.path(), 1);
+    let folder = fs(&volume);
+    let ino = put_bytes(&folder, "film", &noise(1, LEN));
+    volume.flush_all().unwrap();
+    soon("a container", || is_contained(&volume, ino));
+    folder.read(ino, LEN as u64 - 1, 1).unwrap();
+
+    let manifest = volume.large_files().manifest_head(&head(&volume, "film"));
+    let sha256 = manifest.unwrap().sha256;
+    let container = dir.path().join(format!("chunks/containers/{sha256}.data"));
+    let copy = dir.path().join("copy");
+    std::fs::copy(&container, &copy).unwrap();
+    rot(&copy);
+    std::fs::rename(copy, container).unwrap();
+    assert!(folder.read(ino, 0, u32::MAX).is_err());
+    assert!(!gets_passthrough(&folder, ino));
+    volume.stop().unwrap();
+}
+
+#[test]
 fn a_rotted_cache_file_is_written_again_from_its_blob() {
     ABOVE.set(NEVER);
     let dir = tempfile::tempdir().unwrap();
