@@ -1,6 +1,7 @@
 //! The `mount` and `umount` commands, multiple mounts, and dead mounts.
 
 use std::fs;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
@@ -456,4 +457,34 @@ fn a_port_that_another_node_has_is_named_as_such() {
     assert!(second.spawn().try_ready().is_err());
     let said = fs::read_to_string(lab.path("n2.log")).unwrap();
     assert!(said.contains("another cellfs node"), "{said}");
+}
+
+#[needs::fuse]
+#[test]
+fn a_directory_in_use_learns_its_new_path() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let other = lab.mount_point("other");
+    nodes[0].cli(&["mount", &other.display().to_string()]);
+    sh(nodes[0].dir(), "mkdir -p first/inner");
+    harness::wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
+
+    // The kernel names an open directory as it names a working directory.
+    let inner = fs::File::open(nodes[0].at("first/inner")).expect("opened");
+    let link = format!("/proc/self/fd/{}", inner.as_raw_fd());
+    let read_path = || fs::read_link(&link).expect("a link");
+    let moves = [
+        (nodes[1].dir(), "mv first second", "second/inner"),
+        (
+            nodes[1].dir(),
+            "mkdir new; mv second/inner new/moved",
+            "new/moved",
+        ),
+        (other.as_path(), "mv new/moved last", "last"),
+    ];
+    for (folder, script, path) in moves {
+        sh(folder, script);
+        let describe = || format!("{script}: {}", read_path().display());
+        wait_until(SOON, || read_path() == nodes[0].at(path), describe);
+    }
 }

@@ -48,6 +48,8 @@ pub enum HelperCall {
     CloseWrite,
     /// `IN_ATTRIB`.
     Retouch,
+    /// No event. The kernel learns the new name of a directory.
+    LookUp,
 }
 
 /// One line of JSON on the helper's input. The answer is one byte: 0, or an error number.
@@ -115,6 +117,7 @@ fn perform(request: &HelperRequest) -> Result<(), Errno> {
         // attributes.
         HelperCall::Modify => set_times(&dir, name, fs::UTIME_OMIT),
         HelperCall::Retouch => set_times(&dir, name, fs::UTIME_NOW),
+        HelperCall::LookUp => open_inside(&dir, name, OFlags::PATH).map(drop),
         HelperCall::CloseWrite => {
             open_inside(&dir, name, OFlags::WRONLY | OFlags::NONBLOCK).map(drop)
         }

@@ -71,7 +71,7 @@ impl WatchEvents {
                 let began = Instant::now();
                 let watched = device.map(watchers::watched_inodes).unwrap_or_default();
                 let pause = (began.elapsed() * PAUSE_PER_SEARCH).clamp(PAUSE_MIN, PAUSE_MAX);
-                replayer.replay(batch, &watched);
+                replayer.replay(&batch, &watched);
                 std::thread::sleep(pause);
             }
             events.suspend();

@@ -57,16 +57,62 @@ impl<'a> EventReplayer<'a> {
         }
     }
 
-    /// Raises the events of a batch that concern the `watched` inodes.
-    pub(super) fn replay(&mut self, batch: ChangeBatch, watched: &HashSet<InodeNumber>) {
+    /// Repeats the changes of a batch for the kernel, and for the programs that watch the inodes `watched`.
+    pub(super) fn replay(&mut self, batch: &ChangeBatch, watched: &HashSet<InodeNumber>) {
         self.watched_at.retain(|_, inodes| {
             inodes.retain(|ino| watched.contains(ino));
             !inodes.is_empty()
         });
+        let raised = if watched.is_empty() {
+            Ok(())
+        } else {
+            self.raise_events(batch, watched)
+        };
+        if let Err(error) = raised.and_then(|()| self.look_up_moved_directories(batch))
+            && error.kind() != io::ErrorKind::Interrupted
+        {
+            tracing::warn!(%error, mount = %self.mount.display(), "cannot raise inotify events: the helper process failed");
+        }
         if watched.is_empty() {
-            return self.events.helper.stop(&self.events.script);
+            self.events.helper.stop(&self.events.script);
+        }
+    }
+
+    /// Until the new name of a directory is looked up, `getcwd` in it fails, or gives the old path.
+    fn look_up_moved_directories(&self, batch: &ChangeBatch) -> io::Result<()> {
+        let replaced = || {
+            batch
+                .values()
+                .filter(|change| change.before != change.after)
+        };
+        let vacated = replaced().filter(|change| has_kind(change.before, FileKind::Dir));
+        let vacated = Vec::from_iter(vacated.filter(|change| change.old_ino.is_some()));
+        let ids: HashSet<_> = vacated
+            .iter()
+            .filter_map(|from| Some(from.before?.id))
+            .collect();
+        for to in replaced().filter(|to| to.after.is_some_and(|dir| ids.contains(&dir.id))) {
+            self.fs.peek(to.dir, &to.name);
         }
 
+        for from in vacated {
+            if let Some((dir, name)) = from.old_ino.and_then(|ino| self.fs.place_of(ino)) {
+                let to = NameChange {
+                    dir,
+                    name,
+                    ..from.clone()
+                };
+                self.call(&to, HelperCall::LookUp, Vec::new())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn raise_events(
+        &mut self,
+        batch: &ChangeBatch,
+        watched: &HashSet<InodeNumber>,
+    ) -> io::Result<()> {
         let former = |(key, c): (&NameKey, &NameChange)| Some((c.old_ino?, key.clone()));
         self.former_names = batch.iter().filter_map(former).collect();
         for (ino, key) in &self.former_names {
@@ -79,14 +125,10 @@ impl<'a> EventReplayer<'a> {
             let path = self.path_to(c, &mut Vec::new());
             path.map_or(0, |path| path.dirs.len())
         };
-        for (change, event) in plan_events(&batch, depth) {
-            if let Err(error) = self.raise(change, event, watched) {
-                if error.kind() != io::ErrorKind::Interrupted {
-                    tracing::warn!(%error, mount = %self.mount.display(), "cannot raise inotify events: the helper process failed");
-                }
-                return;
-            }
+        for (change, event) in plan_events(batch, depth) {
+            self.raise(change, event, watched)?;
         }
+        Ok(())
     }
 
     fn raise(
