@@ -75,12 +75,20 @@ fn inodes_beyond_the_budget_are_dropped_and_keep_their_numbers_and_times() {
 fn the_sync_of_a_directory_covers_a_file_that_was_forgotten_before_a_restart() {
     let lab = TestCluster::new();
     let node = start_with_files(&lab, "small", "16K");
+    // A save keeps the id that this file has from an earlier run.
+    fs::create_dir(node.at("saved")).unwrap();
+    node.write("saved/draft", "old");
+    let node = node.stop().start();
     // A lone node can never confirm two replicas.
     node.write(".gitattributes", "*.db level=2\n");
-    let dirs = ["renamed-before", "renamed-after"];
+    let dirs = ["renamed-before", "renamed-after", "saved"];
     for dir in dirs {
-        fs::create_dir(node.at(dir)).unwrap();
-        node.write(&format!("{dir}/draft"), dir);
+        fs::create_dir_all(node.at(dir)).unwrap();
+        node.write("new", dir);
+        fs::rename(node.at("new"), node.at(dir).join("draft")).unwrap();
+    }
+    for dir in &dirs[1..] {
+        fs::File::open(node.at(dir)).unwrap().sync_all().unwrap();
     }
     let rename = |dir: &str| {
         let dir = node.at(dir);
@@ -93,6 +101,7 @@ fn the_sync_of_a_directory_covers_a_file_that_was_forgotten_before_a_restart() {
 
     node.cli(&["node", "restart"]);
     rename("renamed-after");
+    rename("saved");
     let sync = |dir: &str| fs::File::open(node.at(dir)).unwrap().sync_all();
     std::thread::scope(|scope| {
         for dir in dirs {

@@ -25,14 +25,36 @@ pub(crate) struct ArrivalMarks {
     earlier_branches: Vec<BranchId>,
 }
 
+/// Lists the branches that have made a file and its content. A save keeps the id of the replaced file.
+fn list_branches(entry: &VisibleEntry) -> impl Iterator<Item = BranchId> {
+    let versions = entry.versions.iter().map(|version| version.content.branch);
+    versions.chain([BranchId(entry.id().branch)])
+}
+
 impl InodeTable {
     /// Makes the next `fsync` of its directory cover the content, if the inode is a new file or directory.
     pub(crate) fn note_new_name(&mut self, ino: InodeNumber) {
         if let Some(inode) = self.inodes.get_mut(&ino) {
-            let birth = BranchId(inode.id().branch);
-            let is_new = inode.created_ms > 0 || self.arrivals.earlier_branches.contains(&birth);
+            let is_earlier = |branch| self.arrivals.earlier_branches.contains(&branch);
+            let is_new = inode.created_ms > 0 || list_branches(&inode.shown).any(is_earlier);
             inode.is_unconfirmed = is_new && matches!(inode.kind, FileKind::File | FileKind::Dir);
         }
+    }
+
+    /// Continues the marks of the previous process. An older release hands over none, so each of its new files counts.
+    pub(crate) fn take_over_arrivals(&mut self, marks: Option<ArrivalMarks>) {
+        if let Some(marks) = marks {
+            self.arrivals = marks;
+            return;
+        }
+        for ino in Vec::from_iter(self.inodes.values().map(|inode| inode.ino)) {
+            self.note_new_name(ino);
+        }
+    }
+
+    /// Returns whether this process writes a branch, or an earlier one that has served the same mounts.
+    pub(super) fn is_branch_of_mounts(&self, branch: BranchId) -> bool {
+        self.counters.is_own(branch) || self.arrivals.earlier_branches.contains(&branch)
     }
 
     /// Returns the marks for the next process, whose inodes do not say which of them are arrivals.
@@ -88,13 +110,9 @@ impl InodeTable {
         Ok(arrivals)
     }
 
-    /// Returns whether the file or its content comes from this node's mounts. A save keeps the id of the replaced file.
+    /// Returns whether the file or its content comes from this node's mounts.
     fn is_written_here(&self, entry: &VisibleEntry) -> bool {
-        let versions = entry.versions.iter().map(|version| version.content.branch);
-        let mut branches = versions.chain([BranchId(entry.id().branch)]);
-        branches.any(|branch| {
-            branch == self.counters.branch || self.arrivals.earlier_branches.contains(&branch)
-        })
+        list_branches(entry).any(|branch| self.is_branch_of_mounts(branch))
     }
 
     fn mark_if_written_here(

@@ -275,13 +275,15 @@ impl Volume {
                 fs::remove_file(e.path())?;
             }
         }
+        let mut arrivals = None;
         while !from.fill_buf()?.is_empty() {
             match read_frame(&mut from)? {
                 RestartSupplement::Index(index) => self.restore_index(index)?,
                 RestartSupplement::Forgotten(inodes) => self.lock().take_over_forgotten(inodes),
-                RestartSupplement::Arrivals(marks) => self.lock().arrivals = marks,
+                RestartSupplement::Arrivals(marks) => arrivals = Some(marks),
             }
         }
+        self.lock().take_over_arrivals(arrivals);
         self.remove_restart_file();
         Ok(())
     }
