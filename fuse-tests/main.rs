@@ -18,6 +18,7 @@ mod arrival;
 mod backup;
 mod busy_files;
 mod cells;
+mod change_times;
 mod checkout;
 mod clones;
 mod confinement;

@@ -237,6 +237,9 @@ pub struct VolumeInode {
     pub previous_versions: Vec<VersionRef>,
     /// Times and permissions.
     pub attr: InodeAttr,
+    /// The change time that the view gave when the inode was bound, or 0.
+    #[serde(skip)]
+    pub derived_ctime: i64,
     /// The directory and primary name described by [`Self::shown`], or `None` if no name is bound.
     pub place: Option<(InodeNumber, EntryName)>,
     /// Further hard links that have been looked up.
@@ -291,6 +294,7 @@ impl VolumeInode {
             ino,
             kind: shown.kind.posix_kind(),
             attr: attr_of(&shown),
+            derived_ctime: 0,
             shown,
             previous_versions: Vec::new(),
             place: None,
@@ -519,7 +523,7 @@ impl std::ops::Index<&InodeNumber> for InodeMap {
 }
 
 // Size matters: the table holds every inode that the kernel has cached.
-const _: () = assert!(size_of::<VolumeInode>() <= 664);
+const _: () = assert!(size_of::<VolumeInode>() <= 672);
 
 pub(super) fn attr_of(s: &VisibleEntry) -> InodeAttr {
     InodeAttr {

@@ -235,7 +235,7 @@ impl InodeTable {
 
     fn save_forgotten(&mut self, gone: &VolumeInode) {
         let times = [gone.attr.atime, gone.attr.ctime];
-        let is_derivable = gone.ino < FIRST_FRESH && times == [gone.attr.mtime; 2];
+        let is_derivable = gone.ino < FIRST_FRESH && times == [gone.attr.mtime, gone.derived_ctime];
         if gone.removed || gone.place.is_none() || is_derivable || gone.data.preview().is_some() {
             return;
         }

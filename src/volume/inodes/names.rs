@@ -14,6 +14,7 @@ use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::manifest;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
+use super::change_times::CountedCommits;
 use super::index_form::IndexForm;
 use super::inode::{
     ChildEntry, InodeAttr, InodeContent, InodeNumber, OtherName, ROOT_INO, SubdirCount,
@@ -31,6 +32,7 @@ struct NewInodeParts {
     ino: InodeNumber,
     data: InodeContent,
     attr: InodeAttr,
+    derived_ctime: i64,
     created_ms: u64,
 }
 
@@ -165,17 +167,22 @@ impl InodeTable {
         let id = s.id();
         let known = self.by_id.get(&id).copied();
         if let Some(ino) = known.filter(|k| self.is_name_of(*k, &s)) {
+            self.follow_change_time(cx, ino, &s)?;
             self.add_name(ino, dir, s);
             return Ok(ino);
         }
 
         let ino = match known.filter(|k| self.may_rebind(*k, &s)) {
-            Some(ino) => ino,
+            Some(ino) => {
+                self.follow_change_time(cx, ino, &s)?;
+                ino
+            }
             None => {
                 let NewInodeParts {
                     ino,
                     data,
                     attr,
+                    derived_ctime,
                     created_ms,
                 } = self.new_inode_parts(cx, &s)?;
                 let is_index =
@@ -187,6 +194,7 @@ impl InodeTable {
                 };
                 let inode = VolumeInode {
                     attr,
+                    derived_ctime,
                     created_ms,
                     index_form,
                     link_count: link_count_of(&s),
@@ -237,27 +245,46 @@ impl InodeTable {
                 ino,
                 data: InodeContent::Preview(preview),
                 attr,
+                derived_ctime: 0,
                 created_ms: 0,
             });
         }
 
         let data = self.data_of(cx, s)?;
         let Some(forgotten) = self.take_forgotten(s) else {
+            attr.ctime = self.derive_change_time(cx, s, CountedCommits::All)?;
             return Ok(NewInodeParts {
                 ino: self.ino_for(s),
                 data,
                 attr,
+                derived_ctime: attr.ctime,
                 created_ms: 0,
             });
         };
         attr.atime = forgotten.atime;
-        attr.ctime = attr.ctime.max(forgotten.ctime);
+        let foreign_ctime = self.derive_change_time(cx, s, CountedCommits::Foreign)?;
+        attr.ctime = foreign_ctime.max(forgotten.ctime);
         Ok(NewInodeParts {
             ino: forgotten.ino,
             data,
             attr,
+            derived_ctime: 0,
             created_ms: forgotten.created_ms,
         })
+    }
+
+    /// Advances the change time of an inode that stays, if another node has changed its entry.
+    fn follow_change_time(
+        &mut self,
+        cx: LookupContext<'_>,
+        ino: InodeNumber,
+        entry: &VisibleEntry,
+    ) -> VolumeResult<()> {
+        let ctime = self.derive_change_time(cx, entry, CountedCommits::Foreign)?;
+        if let Some(inode) = self.inodes.get_mut(&ino) {
+            inode.attr.ctime = inode.attr.ctime.max(ctime);
+        }
+        Ok(())
     }
 
     /// Returns whether the inode shows the preview that a view entry has, or neither has one.
@@ -416,6 +443,7 @@ impl InodeTable {
             return Ok(None);
         };
         if let Some(s) = now.take_if(|s| self.still_shows(ino, s)) {
+            self.follow_change_time(cx, ino, &s)?;
             if let Some(i) = self.inodes.get_mut(&ino) {
                 for d in &s.dirs {
                     self.by_id.insert(*d, ino);

@@ -9,6 +9,7 @@ use cellfs_model::merge::visible;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::model::{FileKind, TypedBlob};
 
+use super::change_times::CountedCommits;
 use super::inode::{ChildEntry, InodeAttr, InodeNumber, ROOT_INO, VolumeInode, attr_of};
 use super::inode_table::{InodeTable, LookupContext, stable_ino};
 use crate::VolumeResult;
@@ -82,7 +83,10 @@ impl InodeTable {
         let forgotten = self.forgotten.peek(entry.id());
         if let Some(forgotten) = forgotten.filter(|forgotten| forgotten.blob == entry.blob) {
             file.ino = forgotten.ino;
-            file.attr.ctime = file.attr.ctime.max(forgotten.ctime);
+            let foreign_ctime = self.derive_change_time(cx, &entry, CountedCommits::Foreign)?;
+            file.attr.ctime = foreign_ctime.max(forgotten.ctime);
+        } else {
+            file.attr.ctime = self.derive_change_time(cx, &entry, CountedCommits::All)?;
         }
         Ok(Some(PeekedEntry::File(file)))
     }
