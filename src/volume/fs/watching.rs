@@ -3,6 +3,7 @@
 //! Invariant: nothing here writes to the journal. Threads: any.
 
 use cellfs_base::name::EntryName;
+use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::model::FileKind;
 
 use super::{FolderName, FsResult, InodeStat, VolumeFs, attr_at};
@@ -16,6 +17,27 @@ impl VolumeFs {
     pub fn place_of(&self, ino: InodeNumber) -> Option<(InodeNumber, EntryName)> {
         let (dir, name) = self.volume.lock().inodes.get(&ino)?.place.clone()?;
         Some((dir, self.own_trash().to_shown(dir, name)))
+    }
+
+    /// Returns the names that lead to an inode, also if it has moved and no program has looked up its new name.
+    /// An inode that is gone has no names.
+    #[must_use]
+    pub fn find_current_path(&self, ino: InodeNumber) -> Vec<EntryName> {
+        let table = self.volume.lock();
+        let id = match table.inodes.get(&ino) {
+            Some(inode) if inode.place.is_some() => return table.path_of(ino),
+            Some(inode) if !inode.removed => inode.id(),
+            _ => return Vec::new(),
+        };
+        let view = table.view.clone();
+        drop(table);
+
+        let shown = IntentContext {
+            src: self.volume.source(&view),
+            state: &view.state,
+        };
+        let path = shown.path_of(id).ok().flatten();
+        path.map(|path| path.names()).unwrap_or_default()
     }
 
     /// Looks a name up without counting a reference of the kernel.

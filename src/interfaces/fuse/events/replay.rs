@@ -80,29 +80,31 @@ impl<'a> EventReplayer<'a> {
 
     /// Until the new name of a directory is looked up, `getcwd` in it fails, or gives the old path.
     fn look_up_moved_directories(&self, batch: &ChangeBatch) -> io::Result<()> {
-        let replaced = || {
-            batch
-                .values()
-                .filter(|change| change.before != change.after)
-        };
-        let vacated = replaced().filter(|change| has_kind(change.before, FileKind::Dir));
-        let vacated = Vec::from_iter(vacated.filter(|change| change.old_ino.is_some()));
-        let ids: HashSet<_> = vacated
-            .iter()
-            .filter_map(|from| Some(from.before?.id))
-            .collect();
-        for to in replaced().filter(|to| to.after.is_some_and(|dir| ids.contains(&dir.id))) {
-            self.fs.peek(to.dir, &to.name);
+        let vacated = batch
+            .values()
+            .filter(|change| change.before != change.after)
+            .filter(|change| has_kind(change.before, FileKind::Dir));
+        for ino in vacated.filter_map(|change| change.old_ino) {
+            self.look_up_directory(ino)?;
         }
+        Ok(())
+    }
 
-        for from in vacated {
-            if let Some((dir, name)) = from.old_ino.and_then(|ino| self.fs.place_of(ino)) {
-                let to = NameChange {
-                    dir,
-                    name,
-                    ..from.clone()
-                };
-                self.call(&to, HelperCall::LookUp, Vec::new())?;
+    /// The directory can move again before the helper has found it.
+    fn look_up_directory(&self, ino: InodeNumber) -> io::Result<()> {
+        for _ in 0..ATTEMPTS {
+            let mut dirs = self.fs.find_current_path(ino);
+            let Some(name) = dirs.pop() else {
+                break;
+            };
+            let request = HelperRequest {
+                mount: self.mount.as_os_str().as_bytes().to_vec(),
+                path: HelperPath { dirs, name },
+                call: HelperCall::LookUp,
+            };
+            let _calling = self.events.calling.read();
+            if self.events.helper.call(&self.events.script, &request)? == 0 {
+                break;
             }
         }
         Ok(())
