@@ -254,6 +254,38 @@ fn purge_of_earlier_versions_takes_the_inputs_of_a_merge_and_keeps_its_result() 
     assert_eq!(cloned, merged.trim());
 }
 
+#[needs::fuse]
+#[test]
+fn a_change_that_follows_a_merge_can_be_undone_after_a_purge_of_the_inputs() {
+    let lab = TestCluster::new();
+    let [a, b, c] = lab.cell(3).try_into().expect("three nodes");
+    let converge = || wait_converged(&[&a, &b, &c], "cell", SOON);
+    commit(&a, "config", format!("{SECRET}\n1\n2\n3\n"));
+    converge();
+    b.cli(&["node", "pause"]);
+    commit(&a, "config", "1\n2\n3\n");
+    b.write("config", format!("{SECRET}\n1\n2\nthree\n"));
+    b.wait_committed();
+    b.cli(&["node", "resume"]);
+    let merged = "1\n2\nthree\n";
+    c.wait_for("config", merged);
+    commit(&c, "mistake", "unwanted");
+    converge();
+    purge(&a, &["config", "--before", "0s", "--yes"]);
+    assert_purged(&a);
+
+    let log = a.cli(&["log", "--entries", "--json"]);
+    let log: serde_json::Value = serde_json::from_str(&log).expect("JSON");
+    let mut entries = log["entries"].as_array().expect("a list").iter();
+    let entry = entries.find(|entry| entry["changes"].to_string().contains("mistake"));
+    let entry = entry.expect("the entry of the mistake");
+    assert_eq!(entry["changes"].as_array().map(Vec::len), Some(1), "{log}");
+    a.cli(&["undo", entry["id"].as_str().expect("an id"), "--json"]);
+    assert!(!a.at("mistake").exists());
+    assert_eq!(a.read("config"), merged);
+    assert_eq!(a.cli(&["conflicts"]), "");
+}
+
 #[slow]
 #[needs::fuse]
 #[test]

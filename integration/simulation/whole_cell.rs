@@ -133,6 +133,12 @@ fn seeds_reach_every_kind_of_step_and_can_be_replayed() {
 
 /// Lists of steps that once broke a property, each with a seed whose thresholds and schedule showed it.
 const FORMER_VIOLATIONS: &[(u64, &str)] = &[
+    // The log failed after a purge had removed the inputs of an earlier merge.
+    (
+        42_174,
+        "join n2 share; write n1 b/2 small; run-only n2; append n2 b/2; run-only n1; write n1 b/2 small; \
+         settle; purge-beside-busy n2 b/2 before; write n1 a/1 small; settle; undo n2 a/1 edit",
+    ),
     // The last proposal for an ordered directory kept the history before a cut, so a purge missed a version.
     (
         32_972,

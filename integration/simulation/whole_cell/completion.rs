@@ -53,10 +53,13 @@ fn check_purges_end(cell: &Cell, node: Node) -> StepResult {
                     || warnings.contains("were set aside")
             })
         };
+        // To forget a node revokes those of its purges that the forgetting node has not seen.
+        let is_revoked = |state: &Value| state == "void" && cell.ledger.has_lost_disk;
         nodes.all(|node| {
             let name = &node["name"];
             node["state"] == "done"
                 || node["state"] == "held"
+                || is_revoked(&node["state"])
                 || !is_member(name)
                 || asks_person(name)
         })

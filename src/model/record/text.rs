@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use cellfs_base::format::MergeRules;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::{Dot, Stamp};
-use cellfs_storage::git::objects::ObjectKind;
+use cellfs_storage::git::objects::{ObjectError, ObjectKind};
 
 use crate::merge_drivers::MergeDriver;
 use crate::record::draft::StateDraft;
@@ -249,7 +249,13 @@ impl StateDraft<'_> {
         }
         let objs = self.src.objs;
         let get = |id| objs.get(&id, ObjectKind::Blob);
-        let Some(merged) = driver.merge_under(rules, &get(a)?, &get(base)?, &get(b)?) else {
+        let inputs = get(a).and_then(|a| Ok([a, get(base)?, get(b)?]));
+        let [a, base, b] = match inputs {
+            // The heads of an earlier merge do not know a later purge.
+            Err(ObjectError::Purged(_)) => return Ok(None),
+            inputs => inputs?,
+        };
+        let Some(merged) = driver.merge_under(rules, &a, &base, &b) else {
             return Ok(None);
         };
         Ok(Some(objs.put(ObjectKind::Blob, merged)?))

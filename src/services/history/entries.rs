@@ -24,7 +24,7 @@ use cellfs_volume::inodes::save_names::companion_originals;
 use cellfs_volume::{CloneFilter, Volume, VolumeResult};
 
 use self::bursts::split_into_bursts;
-use self::changes::{EntryTransitions, FileAppearance, compare_views};
+use self::changes::{EntryTransitions, FileAppearance, compare_with_parents};
 use self::reports::{
     FileChangeKind, FileChangeReport, HistoryEntry, HistoryEntryKind, HistoryEntryPage,
     shorten_json, summarize,
@@ -175,7 +175,7 @@ fn add_commit(
     };
 
     let mut has_changes = false;
-    for (key, mut transition) in compare_views(volume, &old, &new)? {
+    for (key, mut transition) in compare_with_parents(volume, &old, &new)? {
         for side in transition.sides() {
             if let Some(file) = side.as_ref()
                 && !is_shown(file)?

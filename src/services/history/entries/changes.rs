@@ -186,6 +186,38 @@ pub(in crate::history) fn compare_views(
     Ok(files)
 }
 
+/// Like [`compare_views`], for the views of a commit's parents and of the commit.
+///
+/// If a purge has removed the inputs of a merged text, the parents' view has a conflict that the commit never saw.
+pub(super) fn compare_with_parents(
+    volume: &Volume,
+    old: &View,
+    new: &View,
+) -> VolumeResult<BTreeMap<NamedFileKey, FileTransition>> {
+    let mut files = compare_views(volume, old, new)?;
+    if old.heads.len() < 2 {
+        return Ok(files);
+    }
+    for transition in files.values_mut() {
+        let Some(before) = &mut transition.before else {
+            continue;
+        };
+        let read = |view: &View| view.state.record(volume.source(view), before.file);
+        let is_merged_again = read(old)?.zip(read(new)?).is_some_and(|(was, is)| {
+            was.content == is.content && was.derived.text.is_none() && is.derived.text.is_some()
+        });
+        match &transition.after {
+            _ if !is_merged_again => {}
+            Some(after) => {
+                before.content = after.content;
+                before.staged.clone_from(&after.staged);
+            }
+            None => transition.before = None,
+        }
+    }
+    Ok(files)
+}
+
 /// The transitions of each file in an entry, oldest first. A file has several if another author has changed it between them.
 #[derive(Clone, Debug, Default)]
 pub(in crate::history) struct EntryTransitions(
