@@ -5,7 +5,7 @@ ARG BASE=debian:bookworm-slim
 ARG PROGRAM=
 ARG BUILDER=${PROGRAM:+$BASE}
 
-FROM ${BUILDER:-rust:1.95.0-bookworm} AS build
+FROM ${BUILDER:-rust:1.100.1-bookworm} AS build
 ARG PROGRAM
 WORKDIR /source
 COPY . .

@@ -4,6 +4,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cellfs_base::encoding::encode_after;
 use cellfs_base::id::{BranchId, NodeId, Oid};
 use cellfs_control::readiness::{StartupEvent, StartupWatcher};
 use cellfs_network::peers::{
@@ -41,7 +42,7 @@ fn fake_announcement(key: &NodeKey, cell: NodeId) -> Vec<u8> {
     };
     head.signature = key.sign(&head.signed_bytes(&cell)).to_vec();
     // The announcement has no inline pack.
-    postcard::to_extend(&(head, None::<Vec<u8>>), vec![1]).expect("encoded")
+    encode_after(vec![1], &(head, None::<Vec<u8>>)).expect("encoded")
 }
 
 #[slow]

@@ -5,7 +5,7 @@
 #
 #   --arch NAME     x86_64 or arm64; default: the processor of this machine, or that of --program
 #   --glibc 2.28    builds for systems with glibc 2.28 or later; needs micromamba, which installs
-#                   the compilers from conda-forge
+#                   the C compiler from conda-forge
 #   --program FILE  packs this program instead of building one
 #   --out DIR       default: target/packages; the values of --arch and --glibc are appended, as in
 #                   target/packages-arm64-glibc-2.28
@@ -75,22 +75,19 @@ if [ "$arch" != "$host" ]; then
     programs "qemu-$arch:qemu-user"
     runner=("qemu-$arch")
 fi
+rust
+[ -n "$program" ] || add_rust_target "$arch"
 if [ -n "$glibc" ] && [ -z "$program" ]; then
     old_glibc_toolchain "$arch"
-    export PATH=$toolchain/bin:$PATH RUSTC=$toolchain/bin/rustc
-    say "Rust: $(cargo --version)"
     binutils=$toolchain/bin/$arch-conda-linux-gnu-
     use_c_compiler "$arch" "$binutils"
     # With the old loader and libraries, each build also shows that the program starts on that glibc.
     runner+=("$sysroot/lib64/ld-$glibc.so" --library-path "$sysroot/lib64:$(old_libgcc_directory "$arch")")
-else
-    rust
-    if [ "$arch" != "$host" ]; then
-        packages "binutils-${arch/_/-}-linux-gnu" "libgcc-s1-$(debian_architecture "$arch")-cross"
-        binutils=$arch-linux-gnu-
-        runner+=(-L "/usr/$arch-linux-gnu")
-        [ -n "$program" ] || debian_cross_compiler "$arch"
-    fi
+elif [ "$arch" != "$host" ]; then
+    packages "binutils-${arch/_/-}-linux-gnu" "libgcc-s1-$(debian_architecture "$arch")-cross"
+    binutils=$arch-linux-gnu-
+    runner+=(-L "/usr/$arch-linux-gnu")
+    [ -n "$program" ] || debian_cross_compiler "$arch"
 fi
 
 # TARGET is empty for packages that fit this machine, whose own tools then know the dependencies.

@@ -32,22 +32,25 @@ use_c_compiler() {
     export "CARGO_TARGET_${target^^}_LINKER=${2}gcc" "CC_$target=${2}gcc" "AR_$target=${2}ar"
 }
 
-# debian_cross_compiler ARCH: installs and selects Debian's cross compiler, and the target for rustup's Rust.
-debian_cross_compiler() {
+# add_rust_target ARCH
+add_rust_target() {
     local target
     target=$(rust_target "$1")
-    packages "gcc-${1/_/-}-linux-gnu" "libc6-dev-$(debian_architecture "$1")-cross"
     [ -d "$(rustc --print target-libdir --target "$target")" ] || rustup target add "$target" ||
-        die "Rust lacks the target $target. Install it, or add --glibc $OLD_GLIBC to take Rust from conda-forge."
+        die "Rust lacks the target $target. Install it, and run the script again."
+}
+
+# debian_cross_compiler ARCH: installs and selects Debian's cross compiler.
+debian_cross_compiler() {
+    packages "gcc-${1/_/-}-linux-gnu" "libc6-dev-$(debian_architecture "$1")-cross"
     use_c_compiler "$1" "$1-linux-gnu-"
 }
 
-# old_glibc_toolchain ARCH: installs Rust, a C compiler and the old glibc from conda-forge.
+# old_glibc_toolchain ARCH: installs a C compiler and the old glibc from conda-forge.
 # Sets $toolchain to their directory, and $sysroot to the root of that glibc.
 old_glibc_toolchain() {
     local platform=linux-${1/x86_64/64} wanted
-    # This Rust may be older than that of rust-toolchain.toml, but not older than rust-version in Cargo.toml.
-    wanted=(rust=1.94 "rust-std-$(rust_target "$1")" "gcc_impl_$platform" "sysroot_$platform=$OLD_GLIBC")
+    wanted=("gcc_impl_$platform" "sysroot_$platform=$OLD_GLIBC")
     toolchain=$(realpath -m "${CARGO_TARGET_DIR:-target}/glibc-$OLD_GLIBC-${1/aarch64/arm64}")
     # shellcheck disable=SC2034 # The callers read it.
     sysroot=$toolchain/$1-conda-linux-gnu/sysroot

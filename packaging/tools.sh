@@ -17,21 +17,16 @@ TEST_PACKAGES+=(trash-cli)
 has chromium || grep -qsi '^ID.*ubuntu' /etc/os-release || TEST_PACKAGES+=(chromium)
 LINT_PACKAGES=(python3 python3-venv)
 has shellcheck || LINT_PACKAGES+=(shellcheck)
-for pair in node:nodejs npm:npm; do
-    if ! has "${pair%:*}"; then
-        TEST_PACKAGES+=("${pair#*:}")
-        LINT_PACKAGES+=("${pair#*:}")
-    fi
-done
 
 # shellcheck disable=SC2034 # setup.sh reads these lists.
 {
-    TEST_TOOLS=(promtool nginx caddy sshd gitea ipfs pjdfstest fsx cargo-nextest cellfs-playwright openapi-python-client
-        duckdb syncthing)
-    LINT_TOOLS=(cellfs-biome ruff mypy cargo-deny actionlint)
+    TEST_TOOLS=(promtool nginx caddy sshd gitea ipfs pjdfstest fsx cargo-nextest node cellfs-playwright
+        openapi-python-client duckdb syncthing)
+    LINT_TOOLS=(node cellfs-biome ruff mypy cargo-deny actionlint)
 }
 
 WEB_LIST=fuse-tests/web/package.json
+NODE_VERSION=26
 
 # link_tool FILE [NAME]
 link_tool() {
@@ -42,6 +37,7 @@ link_tool() {
 is_tool_installed() {
     case $1 in
     cellfs-playwright | cellfs-biome) [ -x "$test_tools/bin/$1" ] && cmp -s "$WEB_LIST" "$test_tools/web/installed.json" ;;
+    node) [[ $(node --version 2>/dev/null) =~ ^v([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -ge "$NODE_VERSION" ] ;;
     # Other versions of these would give other results, so the machine's own do not count.
     openapi-python-client | ruff | mypy | pjdfstest | fsx) [ -x "$test_tools/bin/$1" ] ;;
     # The PATH of an ordinary user lacks /usr/sbin.
@@ -53,11 +49,11 @@ is_tool_installed() {
 find_tool_source() {
     case $1 in
     promtool | nginx | caddy | sshd) if has_apt; then echo "Debian's package, unpacked"; fi ;;
-    gitea | ipfs | actionlint) if has micromamba; then echo conda-forge; fi ;;
+    gitea | ipfs | actionlint | node) if has micromamba; then echo conda-forge; fi ;;
     syncthing) if has micromamba; then echo conda-forge; elif has_apt; then echo "Debian's package, unpacked"; fi ;;
     cargo-nextest | cargo-deny) if has micromamba; then echo conda-forge; else echo crates.io; fi ;;
     pjdfstest | fsx | cargo-fuzz) echo crates.io ;;
-    cellfs-playwright | cellfs-biome) if has_apt || has npm; then echo npm; fi ;;
+    cellfs-playwright | cellfs-biome) if has micromamba || is_tool_installed node; then echo npm; fi ;;
     openapi-python-client | duckdb | ruff | mypy) if has_apt || has python3; then echo PyPI; fi ;;
     esac
 }
@@ -67,12 +63,14 @@ missing_tools=()
 plan_tools() {
     local name source
     for name in "$@"; do
-        if is_tool_installed "$name"; then continue; fi
+        if is_tool_installed "$name" || [[ " ${missing_tools[*]} " = *" $name "* ]]; then continue; fi
         source=$(find_tool_source "$name")
         if [ -n "$source" ]; then
             plan+=("$name from $source, in $test_tools")
             [[ $source != Debian* ]] || plan[-1]+='; apt installs any shared library that it lacks'
             missing_tools+=("$name")
+        elif [ "$name" = node ]; then
+            echo "The tests and lints of the web page need Node.js $NODE_VERSION or later. Install it, or micromamba."
         else
             echo "$name is not installed, and this script needs apt or micromamba to get it."
         fi
@@ -165,6 +163,7 @@ install_tool() {
             link_tool "$root/usr/bin/syncthing"
         fi
         ;;
+    node) install_from_conda node "nodejs=$NODE_VERSION" && link_tool "$test_tools/conda/node/bin/npm" ;;
     gitea) install_from_conda gitea gitea=1.25 || echo 'conda-forge did not deliver Gitea.' ;;
     ipfs) install_from_conda ipfs kubo=0.40 || echo 'conda-forge did not deliver Kubo.' ;;
     actionlint) install_from_conda actionlint actionlint || echo 'conda-forge did not deliver actionlint.' ;;

@@ -11,13 +11,13 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use fuser::{
-    BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
-    Generation, INodeNo, InitFlags, KernelConfig, LockOwner, MountOption, Notifier, OpenFlags,
-    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen,
-    ReplyWrite, ReplyXattr, Request, Session, TimeOrNow, WriteFlags,
+    Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
+    InitFlags, KernelConfig, LockOwner, Mode, MountOption, Notifier, OpenFlags, Owner, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite,
+    ReplyXattr, Request, SecurityContext, Session, SetAttr, WriteFlags, XattrFlags,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -40,7 +40,7 @@ struct FloorTree {
 }
 
 impl FloorTree {
-    fn add(&mut self, place: Option<(INodeNo, &OsStr)>, kind: FileType, mode: u32) -> FileAttr {
+    fn add(&mut self, place: Option<(INodeNo, &OsStr)>, kind: FileType, mode: Mode) -> FileAttr {
         self.last_number += 1;
         let attr = FileAttr {
             ino: INodeNo(self.last_number),
@@ -51,7 +51,7 @@ impl FloorTree {
             ctime: UNIX_EPOCH,
             crtime: UNIX_EPOCH,
             kind,
-            perm: u16::try_from(mode & 0o777).unwrap_or(0),
+            perm: mode.bits(),
             nlink: 1,
             uid: rustix::process::getuid().as_raw(),
             gid: rustix::process::getgid().as_raw(),
@@ -146,18 +146,9 @@ impl Filesystem for FloorServer {
         &self,
         _: &Request,
         ino: INodeNo,
-        _mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        _size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        _: SetAttr,
         _: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
         reply.attr(&FOREVER, &self.serve().tree.node(ino).attr);
@@ -168,8 +159,10 @@ impl Filesystem for FloorServer {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
+        mode: Mode,
+        _: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let mut request = self.serve();
@@ -184,9 +177,12 @@ impl Filesystem for FloorServer {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
-        _: i32,
+        mode: Mode,
+        _: Mode,
+        _: OpenFlags,
+        _: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let mut request = self.serve();
@@ -207,7 +203,7 @@ impl Filesystem for FloorServer {
         self.unlink(request, parent, name, reply);
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         let mut request = self.serve();
         let node = request.tree.node(ino);
         if !std::mem::replace(&mut node.is_cached, true)
@@ -294,14 +290,7 @@ impl Filesystem for FloorServer {
         let request = self.serve();
         let nodes = &request.tree.nodes;
         for (next, (name, child)) in (1..).zip(&nodes[&ino].children).skip(to_index(offset)) {
-            if reply.add(
-                *child,
-                next,
-                name,
-                &FOREVER,
-                &nodes[child].attr,
-                Generation(0),
-            ) {
+            if reply.add(next, name, &FOREVER, &nodes[child].attr, Generation(0)) {
                 break;
             }
         }
@@ -319,8 +308,9 @@ impl Filesystem for FloorServer {
         _: INodeNo,
         _: &OsStr,
         _: &[u8],
-        _: i32,
+        _: XattrFlags,
         _: u32,
+        _: bool,
         reply: ReplyEmpty,
     ) {
         let _request = self.serve();
@@ -335,7 +325,10 @@ impl Filesystem for FloorServer {
 
 fn serve(dir: &Path) -> io::Result<()> {
     let server = FloorServer::default();
-    server.serve().tree.add(None, FileType::Directory, 0o755);
+    server
+        .serve()
+        .tree
+        .add(None, FileType::Directory, Mode::from_bits_retain(0o755));
     let mut config = Config::default();
     config.mount_options = vec![MountOption::DefaultPermissions, MountOption::NoAtime];
     let session = Session::new(server.clone(), dir, &config)?;

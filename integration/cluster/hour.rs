@@ -211,7 +211,7 @@ fn an_hour_of_edits_partitions_and_kills_loses_nothing() {
             "lines are in no commit",
             &missing_from_history(&book, &history, |who| who),
         );
-        let mut fewer = history.clone();
+        let mut fewer = history;
         let is_known = |t: &&LineToken| fewer.contains(t) && !book.removed.contains_key(t);
         let dropped = *book.written.keys().find(is_known).expect("somebody wrote");
         assert!(fewer.remove(&dropped));

@@ -62,7 +62,7 @@ impl SimWorld {
     pub(super) fn set_state(&mut self, m: usize, mut heads: Vec<HeadAnnouncement>) {
         self.nodes[m].disk.store_announcements(&heads);
         let size = |h: &Vec<HeadAnnouncement>| {
-            let bytes = postcard::to_stdvec(h).map_or(usize::MAX, |b| b.len() + 1);
+            let bytes = postcard::to_vec(h).map_or(usize::MAX, |b| b.len() + 1);
             bytes.div_ceil(3).saturating_mul(4)
         };
         while size(&heads) > STATE_VALUE_BYTES_MAX {

@@ -31,7 +31,8 @@ pub fn format_local(seconds: i64) -> String {
 }
 
 fn format_in(seconds: i64, zone: &TimeZone) -> String {
-    let time = Timestamp::from_second(seconds).map(|instant| instant.to_zoned(zone.clone()));
+    let time =
+        Timestamp::from_second(seconds).map(|instant| instant.to_zoned_datetime(zone.clone()));
     match time {
         Ok(time) if time.offset() != Offset::UTC && time.offset().seconds() % 60 == 0 => {
             time.strftime("%F %T%:z").to_string()
@@ -58,8 +59,10 @@ fn complete_in(text: &str, now_s: i64, zone: &TimeZone) -> Option<String> {
     let (time, format) = ["%H:%M", "%H:%M:%S"]
         .into_iter()
         .find_map(|format| Some((Time::strptime(format, text).ok()?, format)))?;
-    let now = Timestamp::from_second(now_s).ok()?.to_zoned(zone.clone());
-    let on = |date: Date| date.to_datetime(time).to_zoned(zone.clone()).ok();
+    let now = Timestamp::from_second(now_s)
+        .ok()?
+        .to_zoned_datetime(zone.clone());
+    let on = |date: Date| date.to_datetime(time).to_zoned_datetime(zone.clone()).ok();
     let today = on(now.date()).filter(|today| *today <= now);
     let last = today.or_else(|| on(now.date().yesterday().ok()?))?;
     Some(last.strftime(&format!("%FT{format}%:z")).to_string())

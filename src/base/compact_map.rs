@@ -104,8 +104,8 @@ mod tests {
         let mut compact = CompactMap::<u8, u32>::default();
         let mut usual = BTreeMap::<u8, u32>::new();
         for key in [5, 5, 2, 9, 2, 5] {
-            let bytes = postcard::to_stdvec(&usual).unwrap();
-            assert_eq!(postcard::to_stdvec(&compact).unwrap(), bytes);
+            let bytes = postcard::to_vec(&usual).unwrap();
+            assert_eq!(postcard::to_vec(&compact).unwrap(), bytes);
             compact = postcard::from_bytes(&bytes).unwrap();
             assert_eq!(compact.is_empty(), usual.is_empty());
 

@@ -30,6 +30,7 @@ pub mod disk_reserve;
 pub mod disk_space;
 pub mod durable;
 pub mod duration;
+pub mod encoding;
 pub mod event_helper;
 pub mod fan_out;
 pub mod format;

@@ -16,7 +16,7 @@ pub const SNAPSHOT_DIR_NAME: &[u8] = b".cellfs";
 /// The bytes need not be UTF-8.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
-pub struct EntryName(SmallVec<[u8; 23]>);
+pub struct EntryName(SmallVec<u8, 23>);
 
 /// Error for an invalid directory entry name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,7 +46,7 @@ impl EntryName {
                 String::from_utf8_lossy(&bytes).into_owned(),
             ));
         }
-        Ok(Self(SmallVec::from_slice(&bytes)))
+        Ok(Self(SmallVec::from(&bytes[..])))
     }
 
     /// The bytes of the name.

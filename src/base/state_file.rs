@@ -10,6 +10,7 @@ use std::{fs, io};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::encoding::encode_after;
 use crate::{crc, durable};
 
 /// Returns the postcard of the value in a file of an earlier format, or `None` for other bytes.
@@ -71,7 +72,7 @@ impl StateFormat {
     /// Returns the content of a file that holds `value`.
     #[must_use]
     pub fn encode(&self, value: &impl Serialize) -> Vec<u8> {
-        let body = postcard::to_extend(value, vec![self.version]);
+        let body = encode_after(vec![self.version], value);
         let body = body.expect("stored sequences have a known length");
         match self.checksum {
             StateChecksum::Crc32 => [&body[..], &crc32fast::hash(&body).to_le_bytes()].concat(),

@@ -19,7 +19,7 @@ fn migrate_bare_text(bytes: &[u8]) -> Option<Vec<u8>> {
     if *bytes.first()? == format::STATE_TEXT || bytes.get(1) == Some(&MARK) {
         return None;
     }
-    postcard::to_extend(&(MARK, text_file::decode(bytes)), Vec::new()).ok()
+    postcard::to_vec(&(MARK, text_file::decode(bytes))).ok()
 }
 
 /// Reads a file. Returns `None` if there is none.

@@ -180,27 +180,3 @@ pub fn read_boot_clock() -> Duration {
     let nanos = u32::try_from(time.tv_nsec).unwrap_or(0);
     Duration::new(time.tv_sec.try_into().unwrap_or(0), nanos)
 }
-
-/// Returns whether a lock request with this handle and owner comes from `flock`.
-///
-/// fuser drops that flag, but its `Request` is the header in the buffer that the kernel has filled, and
-/// `struct fuse_lk_in` follows there. The kernel does the read, so another layout is harmless.
-#[must_use]
-pub fn is_flock_request(request: &fuser::Request, handle: u64, owner: u64) -> bool {
-    const FUSE_LK_FLOCK: u32 = 1;
-    let mut body = [[0_u8; 8]; 6];
-    let after_header = std::ptr::from_ref(request).wrapping_add(1);
-    let vector = |base| libc::iovec {
-        iov_base: base,
-        iov_len: size_of::<[u64; 6]>(),
-    };
-    let to = vector(body.as_mut_ptr().cast());
-    let from = vector(after_header.cast_mut().cast());
-    // SAFETY: `to` describes `body`. The kernel checks `from`, and fails if that is not readable.
-    let read =
-        unsafe { libc::process_vm_readv(libc::getpid(), &raw const to, 1, &raw const from, 1, 0) };
-    let [a, b, c, d, ..] = body[5];
-    read > 0
-        && [body[0], body[1]].map(u64::from_ne_bytes) == [handle, owner]
-        && u32::from_ne_bytes([a, b, c, d]) & FUSE_LK_FLOCK != 0
-}

@@ -283,7 +283,7 @@ impl<I: RecordIdentity> StateTable<I> {
     pub(crate) fn full_pass(&self, from: u64) -> PartialDigest {
         PartialDigest {
             is_full_pass: true,
-            ..self.digest([from..=PASS_END - 1].into_iter())
+            ..self.digest(std::iter::once(from..=PASS_END - 1))
         }
     }
 

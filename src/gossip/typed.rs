@@ -19,7 +19,7 @@ pub trait Broadcast: Serialize + DeserializeOwned {
     /// # Errors
     /// The encoding cannot express the value.
     fn encode(&self) -> Result<Vec<u8>, GossipError> {
-        postcard::to_stdvec(self).map_err(|error| GossipError::Codec(error.to_string()))
+        postcard::to_vec(self).map_err(|error| GossipError::Codec(error.to_string()))
     }
 
     /// Reads the body of a broadcast.

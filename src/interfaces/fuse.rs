@@ -13,7 +13,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use cellfs_base::event_helper::RECOGNIZED;
 use cellfs_base::sync::lock;
@@ -23,11 +23,13 @@ use cellfs_volume::fs::{
     InodeStat, RawFolderName, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs,
 };
 use cellfs_volume::inodes::entry_class::EntryClass;
+use cellfs_volume::inodes::locks::LockFamily;
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, KernelConfig, LockOwner,
-    OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    TimeOrNow, WriteFlags,
+    Errno, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, KernelConfig,
+    LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCopyFileRange,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek,
+    ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, TimeOrNow, Whence,
+    WriteFlags, XattrFlags,
 };
 
 use self::locks::{KernelLock, LockReply};
@@ -84,6 +86,9 @@ pub use resume::devices;
 /// Cache lifetime of entries that are invalidated explicitly.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 
+/// The most that one `copy_file_range` copies, as on a kernel that counts the bytes in 32 bits.
+const COPIED_BYTES_MAX: u64 = 0xffff_f000;
+
 /// Implements the FUSE operations for a mount. See the module documentation.
 #[derive(Debug, Clone)]
 struct FuseAdapter {
@@ -107,9 +112,40 @@ impl Filesystem for FuseAdapter {
         Ok(())
     }
 
-    fn destroy(&mut self) {
+    fn destroy(&self) {
         self.end_locks();
         self.shared.release_covered();
+    }
+
+    // The kernel sends the next three requests no more after `ENOSYS`. fuser's own answers would log a warning.
+    fn interrupt(&self, _req: &Request, _request: fuser::RequestId) -> Result<(), Errno> {
+        Err(Errno::ENOSYS)
+    }
+
+    fn statx(
+        &self,
+        _req: &Request,
+        _ino: INodeNo,
+        _fh: Option<FileHandle>,
+        _mask: fuser::StatxMask,
+        reply: fuser::ReplyStatx,
+    ) {
+        reply.error(Errno::ENOSYS);
+    }
+
+    fn tmpfile(
+        &self,
+        _req: &Request,
+        _parent: INodeNo,
+        _mode: Mode,
+        _umask: Mode,
+        _flags: OpenFlags,
+        _kill_suid_gid: bool,
+        _owner: Owner,
+        _labels: &[SecurityContext<'_>],
+        reply: ReplyCreate,
+    ) {
+        reply.error(Errno::ENOSYS);
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -152,18 +188,9 @@ impl Filesystem for FuseAdapter {
         &self,
         req: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: fuser::SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let _guard = self.begin_request("setattr");
@@ -171,15 +198,15 @@ impl Filesystem for FuseAdapter {
             return script::reply_unchanged(&self.fs, ino.0, reply);
         }
         // Resizing already sets the mtime to now.
-        let by_size = size.is_some() && matches!(mtime, Some(TimeOrNow::Now));
+        let by_size = changes.size.is_some() && matches!(changes.mtime, Some(TimeOrNow::Now));
         let set = SetAttr {
-            mode,
-            uid,
-            gid,
-            size,
+            mode: changes.mode.map(|mode| mode.bits().into()),
+            uid: changes.uid,
+            gid: changes.gid,
+            size: changes.size,
             is_by_path: fh.is_none(),
-            atime: atime.map(ns),
-            mtime: mtime.filter(|_| !by_size).map(ns),
+            atime: changes.atime.map(ns),
+            mtime: changes.mtime.filter(|_| !by_size).map(ns),
         };
         self.serve_setattr(req, ino.0, set, reply);
     }
@@ -198,27 +225,32 @@ impl Filesystem for FuseAdapter {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
+        owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let _guard = self.begin_request("mknod");
         if self.is_event_helper(req) {
             return script::reply_placeholder(&self.fs, FileKind::File, reply);
         }
-        let kind = match mode & libc::S_IFMT {
-            libc::S_IFREG | 0 => Ok(FileKind::File),
-            libc::S_IFIFO => Ok(FileKind::Fifo),
-            libc::S_IFSOCK => Ok(FileKind::Socket),
-            libc::S_IFCHR => Ok(FileKind::CharDevice(rdev)),
-            libc::S_IFBLK => Ok(FileKind::BlockDevice(rdev)),
-            _ => Err(VolumeError::Invalid("unknown file type for mknod")),
+        let kind = match kind {
+            FileType::RegularFile => Ok(FileKind::File),
+            FileType::NamedPipe => Ok(FileKind::Fifo),
+            FileType::Socket => Ok(FileKind::Socket),
+            FileType::CharDevice => Ok(FileKind::CharDevice(rdev)),
+            FileType::BlockDevice => Ok(FileKind::BlockDevice(rdev)),
+            FileType::Directory | FileType::Symlink => {
+                Err(VolumeError::Invalid("unknown file type for mknod"))
+            }
         };
         let name = name.as_bytes().to_vec();
-        let caller = caller(req, umask);
+        let caller = caller(owner, umask);
         self.add_entry("mknod", req, parent, reply, move |fs| {
-            fs.mknod(parent.0, &name, kind?, mode, caller)
+            fs.mknod(parent.0, &name, kind?, mode.bits().into(), caller)
         });
     }
 
@@ -227,8 +259,10 @@ impl Filesystem for FuseAdapter {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
+        owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let _guard = self.begin_request("mkdir");
@@ -236,9 +270,9 @@ impl Filesystem for FuseAdapter {
             return script::reply_directory(&self.fs, parent.0, name, reply);
         }
         let name = name.as_bytes().to_vec();
-        let caller = caller(req, umask);
+        let caller = caller(owner, umask);
         self.add_entry("mkdir", req, parent, reply, move |fs| {
-            fs.mkdir(parent.0, &name, mode, caller)
+            fs.mkdir(parent.0, &name, mode.bits().into(), caller)
         });
     }
 
@@ -280,12 +314,14 @@ impl Filesystem for FuseAdapter {
         parent: INodeNo,
         name: &OsStr,
         target: &Path,
+        owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let _guard = self.begin_request("symlink");
         let name = name.as_bytes().to_vec();
         let target = target.as_os_str().as_bytes().to_vec();
-        let caller = caller(req, 0);
+        let caller = caller(owner, Mode::empty());
         self.add_entry("symlink", req, parent, reply, move |fs| {
             fs.symlink(parent.0, &name, &target, caller)
         });
@@ -314,6 +350,7 @@ impl Filesystem for FuseAdapter {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let _guard = self.begin_request("rename");
@@ -338,7 +375,14 @@ impl Filesystem for FuseAdapter {
         });
     }
 
-    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        flags: OpenFlags,
+        _kill_suid_gid: bool,
+        reply: ReplyOpen,
+    ) {
         let _guard = self.begin_request("open");
         if self.is_event_helper(req) {
             return reply.opened(FileHandle(HELPER_HANDLE), script::OPEN_FLAGS);
@@ -351,19 +395,22 @@ impl Filesystem for FuseAdapter {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
+        _kill_suid_gid: bool,
+        owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let _guard = self.begin_request("create");
         let new = open::FileCreation {
             dir: parent,
             name: name.as_bytes().to_vec(),
-            mode,
-            flags,
+            mode: mode.bits().into(),
+            flags: flags.0,
         };
-        self.serve_create(req.pid(), caller(req, umask), new, reply);
+        self.serve_create(req.pid(), caller(owner, umask), new, reply);
     }
 
     fn read(
@@ -427,14 +474,14 @@ impl Filesystem for FuseAdapter {
         _fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let _guard = self.begin_request("fallocate");
-        let what = reply::allocation_of(mode);
+        let what = reply::allocation_of(mode.bits());
         let ino = ino.0;
         let thread = RequestingThread::interruptible(req.pid());
-        let ends_ids = req.uid() != 0;
+        let ends_ids = req.uid() != Some(0);
         self.run_change(thread, ino, Some(ino), move |this, admitted| {
             let what = admitted
                 .and(what)
@@ -467,27 +514,20 @@ impl Filesystem for FuseAdapter {
         owner: LockOwner,
         start: u64,
         end: u64,
-        kind: i32,
-        pid: u32,
+        kind: LockType,
         reply: fuser::ReplyLock,
     ) {
         let _guard = self.begin_request("getlk");
-        let ino = ino.0;
-        let handle = fh.0;
-        let owner = owner.0;
-        let range = (start, end);
-        self.serve_lock(
-            req,
-            KernelLock {
-                ino,
-                handle,
-                owner,
-                range,
-                kind,
-                pid,
-            },
-            LockReply::Query(reply),
-        );
+        let request = KernelLock {
+            ino: ino.0,
+            handle: fh.0,
+            owner: owner.0,
+            family: LockFamily::Range,
+            range: (start, end),
+            kind,
+            pid: 0,
+        };
+        self.serve_lock(req, request, LockReply::Query(reply));
     }
 
     fn setlk(
@@ -498,33 +538,46 @@ impl Filesystem for FuseAdapter {
         owner: LockOwner,
         start: u64,
         end: u64,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
     ) {
         let _guard = self.begin_request("setlk");
-        let ino = ino.0;
-        let handle = fh.0;
-        let owner = owner.0;
-        let range = (start, end);
-        let reply = if waits {
-            LockReply::Wait(reply)
-        } else {
-            LockReply::Try(reply)
+        let request = KernelLock {
+            ino: ino.0,
+            handle: fh.0,
+            owner: owner.0,
+            family: LockFamily::Range,
+            range: (start, end),
+            kind,
+            pid,
         };
-        self.serve_lock(
-            req,
-            KernelLock {
-                ino,
-                handle,
-                owner,
-                range,
-                kind,
-                pid,
-            },
-            reply,
-        );
+        self.serve_lock(req, request, LockReply::for_change(waits, reply));
+    }
+
+    fn flock(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        owner: LockOwner,
+        kind: LockType,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let _guard = self.begin_request("setlk");
+        let request = KernelLock {
+            ino: ino.0,
+            handle: fh.0,
+            owner: owner.0,
+            family: LockFamily::Flock,
+            range: locks::WHOLE_FILE,
+            kind,
+            pid,
+        };
+        self.serve_lock(req, request, LockReply::for_change(waits, reply));
     }
 
     fn release(
@@ -645,7 +698,7 @@ impl Filesystem for FuseAdapter {
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let _guard = self.begin_request("listxattr");
-        match self.fs.xattrs(ino.0, req.uid() == 0) {
+        match self.fs.xattrs(ino.0, req.uid() == Some(0)) {
             Ok(names) => reply_xattr(&names, size, reply),
             Err(e) => reply.error(fail("listxattr", ino.0, &e)),
         }
@@ -657,12 +710,13 @@ impl Filesystem for FuseAdapter {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         let _guard = self.begin_request("setxattr");
-        let how = match flags {
+        let how = match flags.bits() {
             libc::XATTR_CREATE => SetXattrMode::Create,
             libc::XATTR_REPLACE => SetXattrMode::Replace,
             _ => SetXattrMode::Any,
@@ -699,19 +753,16 @@ impl Filesystem for FuseAdapter {
         _req: &Request,
         ino: INodeNo,
         fh: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         let _guard = self.begin_request("lseek");
         let what = match whence {
-            libc::SEEK_DATA => Ok(SeekTarget::Data),
-            libc::SEEK_HOLE => Ok(SeekTarget::Hole),
-            _ => Err(VolumeError::Invalid("unknown whence value for lseek")),
+            Whence::Data => SeekTarget::Data,
+            Whence::Hole => SeekTarget::Hole,
         };
-        let at = u64::try_from(offset).map_err(|_| VolumeError::PastEnd);
-        let found = what.and_then(|what| self.fs.seek(ino.0, fh.0, what, at?));
-        match found.and_then(|n| i64::try_from(n).map_err(|_| VolumeError::PastEnd)) {
+        match self.fs.seek(ino.0, fh.0, what, offset) {
             Ok(n) => reply.offset(n),
             Err(e) => reply.error(fail("lseek", ino.0, &e)),
         }
@@ -728,12 +779,13 @@ impl Filesystem for FuseAdapter {
         offset_out: u64,
         len: u64,
         _flags: fuser::CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let _guard = self.begin_request("copy_file_range");
         let from = ino_in.0;
         let to = ino_out.0;
-        let ends_ids = req.uid() != 0;
+        let len = len.min(COPIED_BYTES_MAX);
+        let ends_ids = req.uid() != Some(0);
         let waits = self.fs.may_need_fetch(to)
             || self.fs.may_need_fetch(from)
             || self.fs.copy_needs_check(from);
@@ -744,7 +796,7 @@ impl Filesystem for FuseAdapter {
                 this.fs
                     .copy_range(from, fh_in.0, offset_in, to, offset_out, len)
             }) {
-                Ok(n) => reply.written(n),
+                Ok(n) => reply.copied(n.into()),
                 Err(e) => reply.error(fail("copy_file_range", to, &e)),
             }
         });

@@ -60,7 +60,7 @@ pub enum KeepReason {
 pub struct VersionLifetime {
     /// The commits that have the version while a parent lacks the version.
     #[serde(with = "stamp_list")]
-    pub written: SmallVec<[Stamp; 1]>,
+    pub written: SmallVec<Stamp, 1>,
     /// The commits that lack the version while a parent has the version.
     pub removed: Vec<Stamp>,
     /// Whether the view has the version.
@@ -79,7 +79,7 @@ mod stamp_list {
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         from: D,
-    ) -> Result<SmallVec<[Stamp; 1]>, D::Error> {
+    ) -> Result<SmallVec<Stamp, 1>, D::Error> {
         Ok(Vec::deserialize(from)?.into_iter().collect())
     }
 }

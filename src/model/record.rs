@@ -36,6 +36,7 @@ pub mod trie;
 
 use std::sync::Arc;
 
+use cellfs_base::encoding::EncodeError;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::sync::lock;
 use cellfs_storage::git::objects::{ObjectError, ObjectStore};
@@ -67,7 +68,7 @@ pub enum RecordError {
     },
     /// Serialization failed.
     #[error("a record could not be encoded: {0}")]
-    Encode(postcard::Error),
+    Encode(EncodeError),
     /// The rule files that apply to a directory would not fit into the node's memory.
     #[error(
         "the .gitignore and .gitattributes files for /{0} have too many lines for the memory of this node; \

@@ -7,6 +7,7 @@
 
 use std::io;
 
+use cellfs_base::encoding::encode_after;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -19,7 +20,7 @@ pub(crate) fn malformed(why: impl ToString) -> io::Error {
 /// Encodes a value after a prefix, without a length.
 pub(crate) fn encode_body(prefix: &[u8], value: &impl Serialize) -> Vec<u8> {
     // Postcard fails only on sequences of unknown length, and no encoded type has any.
-    postcard::to_extend(value, prefix.to_vec()).unwrap_or_default()
+    encode_after(prefix.to_vec(), value).unwrap_or_default()
 }
 
 /// Decodes the output of [`encode_body`]. Trailing bytes are an error.

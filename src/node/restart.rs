@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cellfs_base::config::NodeOptions;
+use cellfs_base::encoding::{DecodeError, EncodeError};
 use cellfs_base::format::RESTART_STATE;
 use cellfs_base::id::VolumeName;
 use cellfs_base::mount_options::MountOptions;
@@ -55,14 +56,14 @@ struct NodeRestartState {
 
 impl NodeRestartState {
     /// Appends the mounts' levels, locks and covered directories to the record. An older release ignores the extra bytes.
-    fn encode(&self) -> postcard::Result<Vec<u8>> {
+    fn encode(&self) -> Result<Vec<u8>, EncodeError> {
         let levels: Vec<_> = self.mounts.iter().map(|(_, m)| m.options.level).collect();
         let locks: Vec<_> = self.mounts.iter().map(|(_, m)| &m.locks).collect();
         let covered: Vec<_> = self.mounts.iter().map(|(_, m)| m.covered).collect();
-        postcard::to_stdvec(&(self, levels, locks, covered))
+        postcard::to_vec(&(self, levels, locks, covered))
     }
 
-    fn decode(bytes: &[u8]) -> postcard::Result<Self> {
+    fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (mut record, rest) = postcard::take_from_bytes::<Self>(bytes)?;
         let (levels, rest): (Vec<_>, _) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (locks, rest): (Vec<_>, _) = postcard::take_from_bytes(rest).unwrap_or_default();

@@ -28,8 +28,8 @@ where
         assert_eq!(serde_json::to_string(state).unwrap(), json);
         assert_eq!(serde_json::from_str::<S>(&json).unwrap(), *state);
 
-        let bytes = postcard::to_stdvec(word).unwrap();
-        assert_eq!(postcard::to_stdvec(state).unwrap(), bytes);
+        let bytes = postcard::to_vec(word).unwrap();
+        assert_eq!(postcard::to_vec(state).unwrap(), bytes);
         assert_eq!(postcard::from_bytes::<S>(&bytes).unwrap(), *state);
     }
 }

@@ -84,7 +84,7 @@ impl SpliceBlockIndex {
             slots: vec![u32::MAX; 1 << bits],
             shift: 64 - bits,
         };
-        for (at, block) in (0u32..).step_by(BLOCK).zip(base.chunks_exact(BLOCK)) {
+        for (at, block) in (0u32..).step_by(BLOCK).zip(base.as_chunks::<BLOCK>().0) {
             let slot = index.slot(hash(block));
             if let Some(s) = index.slots.get_mut(slot).filter(|s| **s == u32::MAX) {
                 *s = at;
@@ -107,7 +107,7 @@ impl SpliceBlockIndex {
 #[must_use]
 pub fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     const STEP: usize = 64;
-    let steps = a.chunks_exact(STEP).zip(b.chunks_exact(STEP));
+    let steps = std::iter::zip(a.as_chunks::<STEP>().0, b.as_chunks::<STEP>().0);
     let same = steps.take_while(|(a, b)| a == b).count() * STEP;
     let rest = a.iter().skip(same).zip(b.iter().skip(same));
     same + rest.take_while(|(a, b)| a == b).count()

@@ -288,7 +288,7 @@ impl LocalTree {
         if table.inodes.is_empty() {
             return if_present(fs::remove_file(path)).map(drop);
         }
-        let bytes = postcard::to_stdvec(&*table).map_err(io::Error::other)?;
+        let bytes = postcard::to_vec(&*table).map_err(io::Error::other)?;
         fs::write(path, bytes)
     }
 

@@ -56,8 +56,7 @@ impl StartPlan {
             return Ok(());
         };
         if process.is_typed("volume") {
-            self.adoption.volume =
-                Some(options.volume).filter(|_| caller != CommandCaller::Remount);
+            self.adoption.volume = (caller != CommandCaller::Remount).then_some(options.volume);
             return Ok(());
         }
 

@@ -246,7 +246,9 @@ impl FrameCodec {
 }
 
 /// Appends the encoding of a protocol value.
-pub(crate) fn encode_after(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode_after(mut bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     // Postcard fails only on sequences of unknown length, and no protocol type has any.
-    postcard::to_extend(value, bytes).unwrap_or_default()
+    postcard::to_extend(value, &mut bytes)
+        .map(|()| bytes)
+        .unwrap_or_default()
 }

@@ -54,11 +54,11 @@ fn the_same_messages_give_the_recorded_frames_and_the_version_mark() {
         let (_, messages) = codec.decode(&frame).unwrap();
         let mut expected = frame[..13].to_vec();
         for message in &messages {
-            expected.extend(postcard::to_stdvec(message).unwrap());
+            expected.extend(postcard::to_vec(message).unwrap());
         }
         assert_eq!(expected, frame);
         for message in messages {
-            let mut expected = [&frame[..13], &postcard::to_stdvec(&message).unwrap()].concat();
+            let mut expected = [&frame[..13], &postcard::to_vec(&message).unwrap()].concat();
             if matches!(message, GossipMessage::Heartbeat { .. }) {
                 // An empty fetch.
                 expected.extend([2, 0]);
@@ -77,7 +77,7 @@ fn remove_mark(frame: &[u8]) -> Bytes {
     let mut unmarked = frame[..13].to_vec();
     for message in codec.decode(frame).unwrap().1 {
         if !matches!(&message, GossipMessage::Fetch(ids) if ids.is_empty()) {
-            unmarked.extend(postcard::to_stdvec(&message).unwrap());
+            unmarked.extend(postcard::to_vec(&message).unwrap());
         }
     }
     codec.seal(unmarked)

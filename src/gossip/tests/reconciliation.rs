@@ -69,7 +69,7 @@ fn table(number: u64, value: &str) -> StateTable<NumberedMember> {
 }
 
 fn fits<T: serde::Serialize>(message: T) -> T {
-    assert!(postcard::to_stdvec(&message).unwrap().len() < FRAME_BYTES_MAX);
+    assert!(postcard::to_vec(&message).unwrap().len() < FRAME_BYTES_MAX);
     message
 }
 

@@ -43,6 +43,10 @@ pub struct TlsIdentity {
 impl TlsIdentity {
     /// Creates the identity with an ed25519 seed.
     pub fn new(seed: &[u8; 32]) -> io::Result<Self> {
+        #[expect(
+            deprecated,
+            reason = "ring has no post-quantum key exchange, and iroh links it already"
+        )]
         let mut provider = ring::default_provider();
         // List the fastest cipher first, since a few connections carry the entire large-file
         // traffic.

@@ -354,7 +354,7 @@ impl ExtractionPlanner<'_> {
             xattrs: BTreeMap::new(),
         };
         let identity = ItemIdentity::Local(metadata.dev(), metadata.ino());
-        let identity = Some(identity).filter(|_| metadata.nlink() > 1);
+        let identity = (metadata.nlink() > 1).then_some(identity);
         self.push(place, content, attributes, identity);
     }
 

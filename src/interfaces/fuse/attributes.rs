@@ -16,7 +16,7 @@ impl FuseAdapter {
         // The kernel announces a passthrough write to a set-id file by a request that sets nothing.
         let is_empty = set.mode.is_none() && set.atime.is_none() && set.mtime.is_none();
         let clears = given || set.size.is_some() || is_empty && self.fs.has_passthrough_writer(ino);
-        let ends_ids = given || req.uid() != 0;
+        let ends_ids = given || req.uid() != Some(0);
         let only_empties = set.size == Some(0) && is_empty && !sets_owner;
         // Only truncating to a non-zero size needs the content.
         let fetched = set.size.is_some_and(|len| len > 0).then_some(ino);

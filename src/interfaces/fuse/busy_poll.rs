@@ -87,7 +87,7 @@ impl DeviceFd {
     fn poll(&self, device: RawFd) -> bool {
         let taken = |n: usize| n.checked_sub(1);
         let order = Ordering::Relaxed;
-        if self.free_slots.fetch_update(order, order, taken).is_err() {
+        if self.free_slots.try_update(order, order, taken).is_err() {
             return false;
         }
         let began = Instant::now();

@@ -36,6 +36,9 @@ impl FuseAdapter {
         };
         features.note_detected();
 
+        // A restart keeps the capabilities of the release that has mounted, so the layout of requests must not
+        // change. Direct writes must arrive in order.
+        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT | InitFlags::FUSE_ASYNC_DIO);
         for flag in wanted {
             if config.add_capabilities(flag).is_err() {
                 tracing::debug!(?flag, "the kernel does not support a FUSE capability");

@@ -66,10 +66,10 @@ impl FuseAdapter {
             Ok((list, stat)) => (list, attr(&stat)),
             Err(e) => return reply.error(fail("readdirplus", ino, &e)),
         };
-        // The kernel takes no reference for entries with inode number 0.
+        // The kernel takes no reference for these two entries.
         let mut given = false;
         for (cookie, name) in [(1, "."), (2, "..")] {
-            if cookie > offset && reply.add(INodeNo(0), cookie, name, &FOREVER, &here, GENERATION) {
+            if cookie > offset && reply.add(cookie, name, &FOREVER, &here, GENERATION) {
                 return reply.ok();
             }
             given |= cookie > offset;
@@ -94,7 +94,7 @@ impl FuseAdapter {
                 .script
                 .entry_ttl(ino, name)
                 .min(super::reply::cache_time(&stat));
-            if reply.add(INodeNo(stat.ino), e.cookie, name, &ttl, &a, GENERATION) {
+            if reply.add(e.cookie, name, &ttl, &a, GENERATION) {
                 self.fs.forget(stat.ino, 1);
                 break;
             }

@@ -10,12 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use cellfs_base::sync::lock;
-use cellfs_base::sys;
 use cellfs_model::lease::LeaseRefusal;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::{FsResult, LockAttempt, LockProgress, errno};
 use cellfs_volume::inodes::locks::{FileLock, LockFamily};
-use fuser::{Errno, ReplyEmpty, ReplyLock, Request};
+use fuser::{Errno, LockType, ReplyEmpty, ReplyLock, Request};
 
 use super::FuseAdapter;
 use super::process_waits::ProcessWait;
@@ -26,6 +25,9 @@ const SIGNAL_INTERVAL: (Duration, Duration) =
     (Duration::from_millis(40), Duration::from_micros(500));
 /// The longest wait for a `release` that may end a lock in the way.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The range that the kernel gives to the lock of `flock`.
+pub(super) const WHOLE_FILE: (u64, u64) = (0, i64::MAX.cast_unsigned());
 
 /// The reply to a request for a lock.
 #[derive(Debug)]
@@ -39,6 +41,14 @@ pub(super) enum LockReply {
 }
 
 impl LockReply {
+    pub(super) fn for_change(waits: bool, reply: ReplyEmpty) -> Self {
+        if waits {
+            Self::Wait(reply)
+        } else {
+            Self::Try(reply)
+        }
+    }
+
     fn fail(self, errno: i32) {
         match self {
             Self::Query(reply) => reply.error(Errno::from_i32(errno)),
@@ -108,8 +118,9 @@ pub(super) struct KernelLock {
     pub(super) ino: u64,
     pub(super) handle: u64,
     pub(super) owner: u64,
+    pub(super) family: LockFamily,
     pub(super) range: (u64, u64),
-    pub(super) kind: i32,
+    pub(super) kind: LockType,
     pub(super) pid: u32,
 }
 
@@ -125,6 +136,11 @@ impl super::SharedMountState {
     pub(super) fn sees_locks(&self) -> bool {
         !self.hides_locks.load(Ordering::Relaxed)
     }
+
+    /// Returns whether the connection with the kernel has ended.
+    pub(super) fn has_ended(&self) -> bool {
+        self.lock_waiters.has_ended.load(Ordering::SeqCst)
+    }
 }
 
 impl FuseAdapter {
@@ -133,16 +149,12 @@ impl FuseAdapter {
             ino,
             handle,
             owner,
+            family,
             range: (start, end),
             kind,
             pid,
         } = request;
-        let family = if sys::is_flock_request(req, handle, owner) {
-            LockFamily::Flock
-        } else {
-            LockFamily::Range
-        };
-        let is_exclusive = kind == libc::F_WRLCK;
+        let is_exclusive = kind == LockType::Write;
         let handle = self.fs.lock_handle(handle);
         let file_lock = FileLock {
             family,
@@ -154,7 +166,7 @@ impl FuseAdapter {
             handle,
         };
         let reply = match reply {
-            LockReply::Try(reply) | LockReply::Wait(reply) if kind == libc::F_UNLCK => {
+            LockReply::Try(reply) | LockReply::Wait(reply) if kind == LockType::Unlock => {
                 let withdrawals = self.fs.withdrawal_count();
                 let release = self.fs.unlock(ino, &file_lock);
                 return self.finish_unlock(req.pid(), ino, release, withdrawals, reply);
@@ -220,7 +232,7 @@ impl FuseAdapter {
         match (progress, request.reply) {
             (Err(error), reply) => reply.fail(lock_errno(&error)),
             (Ok(LockProgress::Granted(_)), LockReply::Query(reply)) => {
-                reply.locked(0, 0, libc::F_UNLCK, 0);
+                reply.locked(0, 0, LockType::Unlock, 0);
             }
             (
                 Ok(LockProgress::Granted(release)),
@@ -234,10 +246,10 @@ impl FuseAdapter {
             }
             (Ok(LockProgress::Excluded(locks)), LockReply::Query(reply)) => match locks.first() {
                 Some(held) if held.is_exclusive => {
-                    reply.locked(held.start, held.end, libc::F_WRLCK, held.pid);
+                    reply.locked(held.start, held.end, LockType::Write, held.pid);
                 }
-                Some(held) => reply.locked(held.start, held.end, libc::F_RDLCK, held.pid),
-                None => reply.locked(0, 0, libc::F_UNLCK, 0),
+                Some(held) => reply.locked(held.start, held.end, LockType::Read, held.pid),
+                None => reply.locked(0, 0, LockType::Unlock, 0),
             },
             (Ok(LockProgress::Excluded(_)), LockReply::Try(reply)) => {
                 reply.error(Errno::from_i32(libc::EAGAIN));

@@ -338,7 +338,7 @@ impl FuseMount {
     /// Returns whether the FUSE session is running. False after an external `umount`.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        !self.session.guard.is_finished()
+        !self.shared.has_ended()
     }
 
     /// Detaches the mount. Open files stay usable until closed or until the node stops.
@@ -454,7 +454,7 @@ fn fusermount_options(source: String, options: MountOptions) -> Vec<MountOption>
 }
 
 /// Mounts on `dir` with the type `fuse.cellfs` and returns the FUSE connection. fuser's own mount
-/// code would use the plain type `fuse`, which does not identify the mount.
+/// code cannot replace a dead mount atomically.
 fn mount_as_root(dir: &Path, source: &str, options: MountOptions) -> io::Result<OwnedFd> {
     let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     let fs = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
@@ -534,7 +534,7 @@ mod tests {
             locks: None,
             covered: None,
         };
-        let bytes = postcard::to_stdvec(&saved).unwrap();
+        let bytes = postcard::to_vec(&saved).unwrap();
         assert_eq!(bytes, [2, b'/', b'm', 1, 0, 1, 0, 0, 1, 2, 7, 8, 0]);
         let read: MountRestartState = postcard::from_bytes(&bytes).unwrap();
         options.dir_sync = false;

@@ -47,7 +47,7 @@ struct InvalidationQueue {
 #[derive(Debug)]
 pub(super) struct KernelInvalidator {
     queue: Arc<InvalidationQueue>,
-    /// The connection, for the notice that the FUSE library lacks.
+    /// The connection, for the notice that fuser refuses in a session that was taken over.
     device: RawFd,
     _keeps_device_open: Notifier,
 }

@@ -9,8 +9,8 @@ use cellfs_model::record::model::FileKind;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::{CallerCredentials, FsResult, InodeStat, VolumeFs, errno};
 use fuser::{
-    Errno, FileAttr, FileType, Generation, INodeNo, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyXattr,
-    Request, TimeOrNow,
+    Errno, FileAttr, FileType, Generation, INodeNo, Mode, Owner, ReplyAttr, ReplyEmpty, ReplyEntry,
+    ReplyXattr, TimeOrNow,
 };
 use rustix::fs::FallocateFlags;
 
@@ -46,16 +46,7 @@ pub(super) fn ns(t: TimeOrNow) -> i64 {
         TimeOrNow::Now => clock::now_ns(),
         TimeOrNow::SpecificTime(t) => match t.duration_since(UNIX_EPOCH) {
             Ok(d) => i64::try_from(d.as_nanos()).unwrap_or(i64::MAX),
-            // For negative seconds, fuser subtracts the nanoseconds, but the kernel means an
-            // addition.
-            Err(e) => {
-                let s = e.duration().as_secs();
-                let n = e.duration().subsec_nanos();
-                i64::try_from(s)
-                    .ok()
-                    .and_then(|s| s.checked_mul(-1_000_000_000)?.checked_add(n.into()))
-                    .unwrap_or(i64::MIN)
-            }
+            Err(e) => i64::try_from(e.duration().as_nanos()).map_or(i64::MIN, |ns| -ns),
         },
     }
 }
@@ -106,11 +97,11 @@ pub(super) fn allocation_of(mode: i32) -> FsResult<FallocateFlags> {
     is_supported.then_some(flags).ok_or(unsupported)
 }
 
-pub(super) fn caller(req: &Request, umask: u32) -> CallerCredentials {
+pub(super) fn caller(owner: Owner, umask: Mode) -> CallerCredentials {
     CallerCredentials {
-        uid: req.uid(),
-        gid: req.gid(),
-        umask,
+        uid: owner.uid,
+        gid: owner.gid,
+        umask: umask.bits().into(),
     }
 }
 

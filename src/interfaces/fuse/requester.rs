@@ -1,6 +1,6 @@
 //! Facts about the thread behind a request that FUSE does not deliver, read from `/proc`.
 //!
-//! The FUSE library answers `FUSE_INTERRUPT` itself, and the kernel removes `O_TRUNC` from open
+//! The node declines `FUSE_INTERRUPT`, and the kernel removes `O_TRUNC` from open
 //! requests. Nor does it tell the locks of a process from those of an open file description.
 //! Invariant: these facts only shorten a wait or narrow a refusal. File content never depends on them, so a thread that
 //! `/proc` does not show is served correctly. Threads: any.

@@ -63,6 +63,10 @@ impl PortCertificate {
 
     /// Returns the configuration of a TLS server that presents the current certificate.
     pub fn server_config(self: &Arc<Self>) -> CommandResult<Arc<ServerConfig>> {
+        #[expect(
+            deprecated,
+            reason = "ring has no post-quantum key exchange, and iroh links it already"
+        )]
         let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let builder = builder
             .with_safe_default_protocol_versions()
@@ -153,6 +157,10 @@ fn pair_with_key(
     key: &Path,
 ) -> CommandResult<Arc<CertifiedKey>> {
     let key = read_pem(key, "private key", PrivateKeyDer::from_pem_slice)?;
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, and iroh links it already"
+    )]
     let pair = CertifiedKey::from_der(chain, key, &ring::default_provider());
     pair.map(Arc::new)
         .map_err(|e| tls_error(format!("the certificate and the key cannot be used: {e}")))

@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use maud::Render;
+use maud::{Output, ToHtml};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 
 /// The bytes that are escaped in a parameter or a path.
@@ -49,9 +49,9 @@ impl fmt::Display for PageAddress {
     }
 }
 
-impl Render for PageAddress {
-    fn render_to(&self, buffer: &mut String) {
-        self.0.render_to(buffer);
+impl ToHtml for PageAddress {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(&self.0);
     }
 }
 

@@ -8,7 +8,7 @@ pub(super) mod phone;
 pub(super) mod retention;
 pub(super) mod tokens;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::address::PageAddress;
 use super::error::PageResult;
@@ -25,7 +25,7 @@ const PAGES: [(&str, &str); 5] = [
 ];
 
 /// Puts the content of the page with the name `current` below the tabs.
-fn frame(current: &str, content: &Markup) -> PageView {
+fn frame(current: &str, content: &Html) -> PageView {
     let entries = PAGES.map(|(text, page)| (text, PageAddress::new(page), page == current));
     let title = entries
         .iter()
@@ -40,7 +40,7 @@ fn frame(current: &str, content: &Markup) -> PageView {
 }
 
 /// Renders the volumes as the options of a `select`.
-fn volume_options(request: &PageRequest) -> PageResult<Markup> {
+fn volume_options(request: &PageRequest) -> PageResult<Html> {
     let own = request.volume()?;
     Ok(
         html! { @for volume in request.volumes()? { option selected[volume == own] { (request.volume_name(&volume)) } } },

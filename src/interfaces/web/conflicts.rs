@@ -16,7 +16,7 @@ use cellfs_services::history::reports::ConflictPage;
 use cellfs_services::volumes::reports::{ConflictReport, VersionReport};
 use cellfs_volume::fs::by_path::PathEdit;
 use hyper::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::address::PageAddress;
 use super::error::{PageError, PageResult};
@@ -148,7 +148,7 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
     Ok(PageView::new(MainTab::Conflicts, "Conflicts", body))
 }
 
-fn syncthing_card(copies: &[VolumePlace<'_>]) -> Markup {
+fn syncthing_card(copies: &[VolumePlace<'_>]) -> Html {
     html! {
         section.card.stacked {
             h2 { "Copies from Syncthing" }
@@ -162,7 +162,7 @@ fn syncthing_card(copies: &[VolumePlace<'_>]) -> Markup {
 async fn render_contents(
     place: &VolumePlace<'_>,
     versions: &[&VersionReport],
-) -> PageResult<Vec<Markup>> {
+) -> PageResult<Vec<Html>> {
     let mut previews = Vec::new();
     for version in versions {
         previews.push(ShownContent::load(&place.with_path(version.path.clone()), None).await);
@@ -184,7 +184,7 @@ async fn card(
     conflict: &ConflictReport,
     tags: &[String],
     names_volume: bool,
-) -> PageResult<Markup> {
+) -> PageResult<Html> {
     let versions = versions_of(conflict);
     let title = html! {
         header {

@@ -7,7 +7,7 @@ use cellfs_control::failure::{CommandError, CommandExitCode};
 use cellfs_services::files::FilesError;
 use cellfs_volume::fs::by_path::PathRefusal;
 use hyper::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::widgets::{sentence, visible_text};
 use crate::api::form::FormError;
@@ -70,7 +70,7 @@ impl PageError {
     }
 
     /// Renders the message. The script copies this element beside the form that has failed.
-    pub(super) fn to_markup(&self) -> Markup {
+    pub(super) fn to_markup(&self) -> Html {
         html! {
             div.notice.red.problem role="alert" {
                 p { strong { (sentence(&self.what)) } }

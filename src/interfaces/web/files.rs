@@ -20,7 +20,7 @@ use std::str::FromStr;
 use cellfs_base::listing::{ListingPage, ListingQuery, PageEntry};
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_services::files::PathContents;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use self::order::FolderOrder;
 use self::search::SearchDepth;
@@ -146,7 +146,7 @@ fn sorted_part(after: Vec<u8>) -> ListingQuery {
 }
 
 /// Renders the buttons that both a directory and a file have.
-fn common_actions(place: &VolumePlace<'_>, at: Option<&str>) -> Markup {
+fn common_actions(place: &VolumePlace<'_>, at: Option<&str>) -> Html {
     html! {
         @if place.request.shows_history() {
             a.button href=(place.link("history")) { (icon(PageIcon::Clock)) "History" }
@@ -162,7 +162,7 @@ fn view_switch(
     at: Option<&str>,
     order: FolderOrder,
     is_grid: bool,
-) -> Markup {
+) -> Html {
     let other = FolderOrder {
         is_grid: Some(!is_grid),
         ..order
@@ -174,7 +174,7 @@ fn view_switch(
     }
 }
 
-fn describe_emptiness(is_search: bool, has_more: bool, may_upload: bool) -> Markup {
+fn describe_emptiness(is_search: bool, has_more: bool, may_upload: bool) -> Html {
     match (is_search, has_more, may_upload) {
         (true, true, _) => empty_state(PageIcon::Search, "Nothing matches so far."),
         (true, false, _) => empty_state(PageIcon::Search, "Nothing matches."),
@@ -187,7 +187,7 @@ fn describe_emptiness(is_search: bool, has_more: bool, may_upload: bool) -> Mark
 }
 
 /// Renders the count of the entries, and the ways to further pages. `end` is the index after the last shown entry.
-fn pager(place: &VolumePlace<'_>, rows: &FolderRows, end: usize, start: &PageAddress) -> Markup {
+fn pager(place: &VolumePlace<'_>, rows: &FolderRows, end: usize, start: &PageAddress) -> Html {
     let fields = &place.request.fields;
     let is_partial = rows.next.is_some() || fields.has("after");
     let next = if end < rows.entries.len() {
@@ -246,7 +246,7 @@ impl FolderRows {
 }
 
 /// Says that the page shows the past, and offers the ways out.
-fn past_notice(place: &VolumePlace<'_>, at: Option<&str>) -> Markup {
+fn past_notice(place: &VolumePlace<'_>, at: Option<&str>) -> Html {
     html! {
         @if let Some(at) = at {
             div.notice.blue.split {

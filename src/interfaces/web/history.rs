@@ -19,7 +19,7 @@ use cellfs_services::events::versions::VersionChanges;
 use cellfs_services::history::commands::LogCommand;
 use cellfs_services::history::entries::reports::FileChangeKind;
 use cellfs_services::history::reports::LogEntry;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::error::PageResult;
 use super::layout::{MainTab, PageView};
@@ -50,7 +50,7 @@ async fn describe_versions(
 }
 
 /// Renders the top of the pages of this view. `current` is the name of the page.
-fn heading(place: &VolumePlace<'_>, current: &'static str) -> PageResult<Markup> {
+fn heading(place: &VolumePlace<'_>, current: &'static str) -> PageResult<Html> {
     let pages = [("Timeline", "history"), ("Deleted files", "deleted")];
     Ok(html! {
         (volume_choice(place.request, current)?)
@@ -74,7 +74,7 @@ fn heading(place: &VolumePlace<'_>, current: &'static str) -> PageResult<Markup>
 /// A page of a timeline.
 #[derive(Default)]
 struct TimelineRows {
-    rows: Vec<Markup>,
+    rows: Vec<Html>,
     /// The value of `skip` for the next page, if there is one.
     next: Option<u16>,
 }
@@ -88,7 +88,7 @@ fn change_kind(path: &ChangedPath) -> FileChangeKind {
     }
 }
 
-fn change_badge(kind: FileChangeKind) -> Markup {
+fn change_badge(kind: FileChangeKind) -> Html {
     match kind {
         FileChangeKind::Created => badge("green", "Added"),
         FileChangeKind::Deleted => badge("red", "Deleted"),
@@ -171,7 +171,7 @@ fn timeline_entry(
     place: &VolumePlace<'_>,
     entry: &LogEntry,
     changes: Option<&VersionChanges>,
-) -> Markup {
+) -> Html {
     let paths = changes.map_or(&[][..], |changes| &changes.paths);
     // The files of a new or deleted directory say more than the directory.
     let has_files = paths.iter().any(|path| path.kind != "directory");

@@ -8,7 +8,7 @@ use std::fmt::Display;
 use cellfs_base::access::AccessRights;
 use hyper::header::{self, HeaderMap, HeaderName};
 use hyper::{Response, StatusCode};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::address::PageAddress;
 use super::error::PageError;
@@ -39,13 +39,13 @@ pub(super) enum MainTab {
 pub(super) struct PageView {
     tab: Option<MainTab>,
     title: String,
-    body: Markup,
+    body: Html,
     /// The seconds between updates, for a view whose facts change without an event.
     poll_s: Option<u32>,
 }
 
 impl PageView {
-    pub(super) fn new(tab: MainTab, title: impl AsRef<[u8]>, body: Markup) -> Self {
+    pub(super) fn new(tab: MainTab, title: impl AsRef<[u8]>, body: Html) -> Self {
         Self {
             tab: Some(tab),
             title: visible_text(title.as_ref()),
@@ -58,9 +58,9 @@ impl PageView {
     pub(super) fn question(
         tab: MainTab,
         title: &str,
-        fields: &Markup,
+        fields: &Html,
         action: PageAddress,
-        button: Markup,
+        button: Html,
         back: &PageAddress,
     ) -> Self {
         let body = html! {
@@ -82,15 +82,15 @@ impl PageView {
 /// Where an action leads, and what the page there says about the action.
 pub(super) struct ActionOutcome {
     pub(super) next: PageAddress,
-    pub(super) notice: Option<Markup>,
+    pub(super) notice: Option<Html>,
 }
 
 impl ActionOutcome {
-    pub(super) fn done(next: PageAddress, message: &Markup) -> Self {
+    pub(super) fn done(next: PageAddress, message: &Html) -> Self {
         Self::with_notice(next, "green", message)
     }
 
-    pub(super) fn with_notice(next: PageAddress, color: &str, message: &Markup) -> Self {
+    pub(super) fn with_notice(next: PageAddress, color: &str, message: &Html) -> Self {
         let notice =
             html! { div #outcome.notice.(color) role="status" tabindex="-1" { (message) } };
         Self {
@@ -126,7 +126,7 @@ pub(super) fn after_action(headers: &HeaderMap, to: impl Display) -> Response<Re
     response
 }
 
-fn document(status: StatusCode, title: &str, body: &Markup) -> Response<ResponseBody> {
+fn document(status: StatusCode, title: &str, body: &Html) -> Response<ResponseBody> {
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -145,16 +145,12 @@ fn document(status: StatusCode, title: &str, body: &Markup) -> Response<Response
     build_response(status, "text/html; charset=utf-8", page.into_string())
 }
 
-fn brand() -> Markup {
+fn brand() -> Html {
     html! { span.brand { img src="icon.svg" alt="" width="26" height="26"; "cellfs" } }
 }
 
 /// Renders a page for a browser without a session.
-pub(super) fn bare_page(
-    status: StatusCode,
-    title: &str,
-    content: &Markup,
-) -> Response<ResponseBody> {
+pub(super) fn bare_page(status: StatusCode, title: &str, content: &Html) -> Response<ResponseBody> {
     let body = html! { body.bare { main.card.stacked { (brand()) (content) } } };
     document(status, title, &body)
 }
@@ -203,7 +199,7 @@ pub(super) fn invite_retry(mut response: Response<ResponseBody>) -> Response<Res
     response
 }
 
-fn navigation(request: &PageRequest, current: Option<MainTab>) -> Markup {
+fn navigation(request: &PageRequest, current: Option<MainTab>) -> Html {
     let volume = request.fields.bytes("volume");
     let tabs = [
         (MainTab::Overview, "overview", "Overview", PageIcon::Pulse),
@@ -230,7 +226,7 @@ fn navigation(request: &PageRequest, current: Option<MainTab>) -> Markup {
     }
 }
 
-fn account(request: &PageRequest) -> Markup {
+fn account(request: &PageRequest) -> Html {
     let rights = match request.grant.rights {
         AccessRights::Read => "Reading only",
         _ if request.is_owner() => "This node",
@@ -247,7 +243,7 @@ fn account(request: &PageRequest) -> Markup {
     }
 }
 
-fn link_validity(request: &PageRequest) -> Markup {
+fn link_validity(request: &PageRequest) -> Html {
     let tokens = request
         .gateway
         .tokens
@@ -263,7 +259,7 @@ fn link_validity(request: &PageRequest) -> Markup {
 pub(super) fn full_page(
     request: &PageRequest,
     view: &PageView,
-    notice: Option<Markup>,
+    notice: Option<Html>,
 ) -> Response<ResponseBody> {
     // A token without events asks at intervals. A guest's page follows only the guest's own uploads.
     let poll_s = match (request.is_guest(), request.shows_history()) {

@@ -7,7 +7,7 @@ mod folders;
 mod picture;
 mod usage;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub(super) use self::usage::UsageHistory;
 use cellfs_base::readable::{format_bytes, format_count, format_seconds};
@@ -87,7 +87,7 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
 }
 
 /// Reminds of the links that this node has made, which guests cannot open while it is off.
-fn describe_own_links(request: &PageRequest, status: &NodeStatus) -> Markup {
+fn describe_own_links(request: &PageRequest, status: &NodeStatus) -> Html {
     let mut links = request.gateway.tokens.summarize_tokens(None);
     links.retain(|token| {
         token.terms.is_some_and(|terms| terms.link)
@@ -104,7 +104,7 @@ fn describe_own_links(request: &PageRequest, status: &NodeStatus) -> Markup {
     }
 }
 
-fn headline(summary: &StatusSummary, health: &HealthReport, status: &NodeStatus) -> Markup {
+fn headline(summary: &StatusSummary, health: &HealthReport, status: &NodeStatus) -> Html {
     // The health is yellow for the sake of monitoring, but a laptop that sleeps is normal.
     let is_normal = |code: &str| code == "member-unreachable";
     let overall = if health.reasons.iter().all(|reason| is_normal(&reason.code)) {
@@ -190,7 +190,7 @@ fn peer_state(peer: &PeerStatus) -> PeerStateLabel {
     }
 }
 
-fn describe_path(peer: &PeerStatus, status: &NodeStatus) -> Markup {
+fn describe_path(peer: &PeerStatus, status: &NodeStatus) -> Html {
     let forwarder = peer
         .via
         .first()
@@ -236,7 +236,7 @@ fn describe_lack(peer: &PeerStatus, traffic: &TrafficReport) -> String {
     }
 }
 
-fn node_table(status: &NodeStatus, traffic: &TrafficReport) -> Markup {
+fn node_table(status: &NodeStatus, traffic: &TrafficReport) -> Html {
     let free = |bytes: Option<u64>| bytes.map_or_else(|| "Unknown".to_owned(), format_bytes);
     let own_lack = traffic.receiving.as_ref().map(describe_backlog);
     html! {
@@ -267,7 +267,7 @@ fn node_table(status: &NodeStatus, traffic: &TrafficReport) -> Markup {
 
 /// Renders one transfer. The node knows only what is left, so the script fills the bar from the
 /// most that it has seen.
-fn transfer(title: &Markup, key: &str, backlog: &Backlog) -> Markup {
+fn transfer(title: &Html, key: &str, backlog: &Backlog) -> Html {
     let seconds = backlog
         .bytes_left
         .checked_div(backlog.rate)
@@ -288,7 +288,7 @@ fn transfer(title: &Markup, key: &str, backlog: &Backlog) -> Markup {
     }
 }
 
-fn transfers(status: &NodeStatus, traffic: &TrafficReport) -> Markup {
+fn transfers(status: &NodeStatus, traffic: &TrafficReport) -> Html {
     let sending: Vec<_> = traffic
         .sending
         .iter()

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use qrcode::{Color, EcLevel, QrCode};
 
 /// The light border that scanners need, in modules.
@@ -38,7 +38,7 @@ pub fn draw_for_terminal(text: &str) -> Vec<String> {
     encode(text).chunks(2).map(draw_line).collect()
 }
 
-pub(super) fn draw(text: &str) -> Markup {
+pub(super) fn draw(text: &str) -> Html {
     let rows = encode(text);
     let mut outline = String::new();
     for (y, row) in rows.iter().enumerate() {

@@ -12,7 +12,7 @@ use cellfs_base::clock;
 use cellfs_base::sync::lock;
 use cellfs_control::failure::CommandResult;
 use cellfs_services::tokens::random_bytes;
-use maud::Markup;
+use maud::Html;
 
 pub(super) const LINK_LIFETIME: Duration = Duration::from_secs(10 * 60);
 pub(super) const SESSION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -73,7 +73,7 @@ pub(super) struct WebSession {
     /// Whether the token is part of the address, so that no table has the session.
     pub(super) is_guest: bool,
     /// The outcome of the last action, until a page has shown it.
-    pub(super) notice: Mutex<Option<Markup>>,
+    pub(super) notice: Mutex<Option<Html>>,
 }
 
 impl WebSession {

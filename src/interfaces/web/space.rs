@@ -7,7 +7,7 @@ use cellfs_services::space::commands::SpaceCommand;
 use cellfs_services::space::reports::{
     LargestPath, MovedOriginals, SpaceAdvice, SpacePartSize, SpaceReport,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::address::PageAddress;
 use super::error::PageResult;
@@ -51,7 +51,7 @@ pub(super) async fn show(request: &PageRequest) -> PageResult<PageView> {
     Ok(PageView::new(MainTab::Overview, "Disk space", body))
 }
 
-fn describe_originals(all: &[MovedOriginals]) -> Markup {
+fn describe_originals(all: &[MovedOriginals]) -> Html {
     html! {
         section.card.originals {
             h2 { "Originals beside the folders" }
@@ -64,7 +64,7 @@ fn describe_originals(all: &[MovedOriginals]) -> Markup {
     }
 }
 
-fn draw_bar(parts: &[&SpacePartSize], total: u64) -> Markup {
+fn draw_bar(parts: &[&SpacePartSize], total: u64) -> Html {
     let scale = |bytes: u64| format!("{:.1}", bytes as f64 * BAR_WIDTH / total.max(1) as f64);
     let starts = parts.iter().scan(0, |end, part| {
         Some(std::mem::replace(end, *end + part.bytes))
@@ -86,7 +86,7 @@ fn address_of(page: &'static str, volume: &VolumeName, path: &VolumePath) -> Pag
         .with("path", path.as_bytes())
 }
 
-fn name_path(report: &SpaceReport, volume: &VolumeName, path: &VolumePath) -> Markup {
+fn name_path(report: &SpaceReport, volume: &VolumeName, path: &VolumePath) -> Html {
     let roots = report.directories.iter().filter(|dir| dir.path.is_root());
     let has_several_volumes = roots.count() > 1;
     html! {
@@ -95,7 +95,7 @@ fn name_path(report: &SpaceReport, volume: &VolumeName, path: &VolumePath) -> Ma
     }
 }
 
-fn describe_path(report: &SpaceReport, row: &LargestPath) -> Markup {
+fn describe_path(report: &SpaceReport, row: &LargestPath) -> Html {
     let page = match row.part.as_str() {
         "current" => Some("files"),
         "old-versions" => Some("history"),
@@ -112,7 +112,7 @@ fn describe_path(report: &SpaceReport, row: &LargestPath) -> Markup {
 }
 
 /// The page has its own form for the policy. All else is a command for a terminal.
-fn describe_advice(advice: &SpaceAdvice) -> Markup {
+fn describe_advice(advice: &SpaceAdvice) -> Html {
     html! {
         p {
             @if advice.affects_all_machines { (badge("yellow", "All machines")) } @else { (badge("gray", "This machine")) }
@@ -127,7 +127,7 @@ fn describe_advice(advice: &SpaceAdvice) -> Markup {
 }
 
 /// Renders a row that opens to show the largest paths of a part, and the ways to free it.
-fn describe_part(part: &SpacePartSize, report: &SpaceReport) -> Markup {
+fn describe_part(part: &SpacePartSize, report: &SpaceReport) -> Html {
     let largest = Vec::from_iter(report.largest.iter().filter(|row| row.part == part.part));
     let is_set_aside = part.part == "set-aside";
     // What matters is open at once: whatever waits for a decision, and the largest part.

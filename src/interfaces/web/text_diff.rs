@@ -2,7 +2,7 @@
 
 use cellfs_base::readable::format_count;
 use gix_diff::blob::{Algorithm, InternedInput, diff_with_slider_heuristics};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::{Deserialize, Serialize};
 
 /// Equal lines before and after each difference.
@@ -46,7 +46,7 @@ fn shorten(line: &str) -> String {
 /// Does the work of the decoder's child: takes a pair of texts, and returns their comparison.
 pub(super) fn compare_encoded(input: &[u8]) -> Option<Vec<u8>> {
     let (old, new): (&str, &str) = postcard::from_bytes(input).ok()?;
-    postcard::to_extend(&TextComparison::new(old, new), Vec::new()).ok()
+    postcard::to_vec(&TextComparison::new(old, new)).ok()
 }
 
 impl TextComparison {
@@ -95,7 +95,7 @@ impl TextComparison {
     }
 
     /// Renders both texts in one column, or only one side with its own lines marked.
-    pub(super) fn to_markup(&self, side: Option<DiffSide>) -> Markup {
+    pub(super) fn to_markup(&self, side: Option<DiffSide>) -> Html {
         html! {
             div.diff {
                 @for row in &self.rows {

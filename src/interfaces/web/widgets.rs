@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use cellfs_base::calendar::format_utc;
 use cellfs_base::path::VolumePath;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::address::PageAddress;
 use super::error::PageResult;
@@ -39,17 +39,17 @@ pub(super) fn visible_text(bytes: &[u8]) -> String {
 }
 
 /// Renders the name of a file, a node or a token, which cannot reorder the text around it.
-pub(super) fn name(bytes: impl AsRef<[u8]>) -> Markup {
+pub(super) fn name(bytes: impl AsRef<[u8]>) -> Html {
     html! { bdi.name { (visible_text(bytes.as_ref())) } }
 }
 
 /// Renders several names with commas.
-pub(super) fn names(all: &[String]) -> Markup {
+pub(super) fn names(all: &[String]) -> Html {
     html! { @for (index, one) in all.iter().enumerate() { @if index > 0 { ", " } (name(one)) } }
 }
 
 /// Renders a message of the node as a sentence, with the parts in backticks as code.
-pub(super) fn sentence(message: &str) -> Markup {
+pub(super) fn sentence(message: &str) -> Html {
     let mut text = visible_text(message.as_bytes());
     if let Some(first) = text.get_mut(..1).filter(|_| !message.starts_with("cellfs")) {
         first.make_ascii_uppercase();
@@ -63,13 +63,13 @@ pub(super) fn sentence(message: &str) -> Markup {
 }
 
 /// Renders a time in UTC, which the script turns into local time.
-pub(super) fn time(seconds: impl TryInto<i64>) -> Markup {
+pub(super) fn time(seconds: impl TryInto<i64>) -> Html {
     let utc = format_utc(seconds.try_into().unwrap_or(i64::MAX));
     html! { time datetime=(utc.replace(' ', "T")) { (utc) } }
 }
 
 /// Renders a revision: a time as such, and a version by the start of its id.
-pub(super) fn revision(at: &str) -> Markup {
+pub(super) fn revision(at: &str) -> Html {
     match cellfs_base::calendar::parse(at, cellfs_base::clock::now_ns() / 1_000_000) {
         Some(period) => time(period.first_ms / 1000),
         None => html! { "version " code { (name(format!("{at:.8}"))) } },
@@ -77,12 +77,12 @@ pub(super) fn revision(at: &str) -> Markup {
 }
 
 /// Renders a short state in one of the colors `green`, `yellow`, `red` and `gray`.
-pub(super) fn badge(color: &str, text: &str) -> Markup {
+pub(super) fn badge(color: &str, text: &str) -> Html {
     html! { span.badge.(color) { (text) } }
 }
 
 /// Renders a command or a secret with a button that copies it.
-pub(super) fn copyable(text: &str) -> Markup {
+pub(super) fn copyable(text: &str) -> Html {
     html! {
         div.copyable {
             code { (text) }
@@ -92,11 +92,11 @@ pub(super) fn copyable(text: &str) -> Markup {
 }
 
 /// Says which members have yet to learn of a change, if any.
-pub(super) fn unreached(members: &[String], consequence: &str) -> Markup {
+pub(super) fn unreached(members: &[String], consequence: &str) -> Html {
     html! { @if !members.is_empty() { p { "Not confirmed by " (names(members)) ". " (consequence) } } }
 }
 
-pub(super) fn empty_state(symbol: PageIcon, text: &str) -> Markup {
+pub(super) fn empty_state(symbol: PageIcon, text: &str) -> Html {
     html! { div.empty { (icon(symbol)) p { (text) } } }
 }
 
@@ -104,7 +104,7 @@ pub(super) fn empty_state(symbol: PageIcon, text: &str) -> Markup {
 pub(super) fn tabs<'a>(
     label: &str,
     entries: impl IntoIterator<Item = (&'a str, PageAddress, bool)>,
-) -> Markup {
+) -> Html {
     html! {
         nav.tabs aria-label=(label) {
             @for (text, address, is_current) in entries {
@@ -115,7 +115,7 @@ pub(super) fn tabs<'a>(
 }
 
 /// Renders links to a page in each volume, unless there is only one.
-pub(super) fn volume_choice(request: &PageRequest, page: &'static str) -> PageResult<Markup> {
+pub(super) fn volume_choice(request: &PageRequest, page: &'static str) -> PageResult<Html> {
     let all = &request.volumes()?;
     let current = &request.volume()?;
     Ok(html! {
@@ -132,7 +132,7 @@ pub(super) fn volume_choice(request: &PageRequest, page: &'static str) -> PageRe
 }
 
 /// Renders the directories above a place, with links as far as the session may go.
-pub(super) fn breadcrumbs(place: &VolumePlace<'_>, page: &'static str, at: Option<&str>) -> Markup {
+pub(super) fn breadcrumbs(place: &VolumePlace<'_>, page: &'static str, at: Option<&str>) -> Html {
     let parts = place.path.names();
     let hidden = if place.request.is_guest() {
         place.request.grant.path.names().len()
@@ -182,7 +182,7 @@ pub(super) enum PageIcon {
 }
 
 /// Renders a decorative picture, which screen readers skip.
-pub(super) fn icon(symbol: PageIcon) -> Markup {
+pub(super) fn icon(symbol: PageIcon) -> Html {
     let outline = match symbol {
         PageIcon::Check => "M4 13l5 5L20 7",
         PageIcon::Clock => "M3 12a9 9 0 1 0 18 0 9 9 0 1 0-18 0M12 7v5l3 3",

@@ -199,7 +199,7 @@ fn encode_ids(branch: BranchId, placed: &[(u32, FileId)]) -> RecordResult<Vec<u8
             branch: (id.branch != branch.0).then_some(id.branch),
         })
         .collect();
-    let bytes = postcard::to_stdvec(&ids).map_err(RecordError::Encode)?;
+    let bytes = postcard::to_vec(&ids).map_err(RecordError::Encode)?;
     Ok(data_encoding::BASE64_NOPAD.encode(&bytes).into_bytes())
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 
-use gix_diff::blob::{Algorithm, InternedInput, Token};
+use gix_imara_diff::{Algorithm, InternedInput, Token};
 
 /// The histogram diff serves while the lines of both texts, times the added and removed lines, do not exceed this.
 const HISTOGRAM_STEPS_MAX: usize = 1 << 24;

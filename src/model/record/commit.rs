@@ -182,7 +182,7 @@ pub fn encode(objs: &dyn ObjectStore, new: NewRecordCommit) -> RecordResult<Oid>
     }
 
     let mut blob = vec![head.rules.number()];
-    blob.extend(postcard::to_stdvec(&head).map_err(RecordError::Encode)?);
+    blob.extend(postcard::to_vec(&head).map_err(RecordError::Encode)?);
     let mode = |id: &Oid| -> RecordResult<u32> {
         let is_tree = objs.find(id)?.is_some_and(|o| o.kind == ObjectKind::Tree);
         Ok(if is_tree { TREE } else { FILE })

@@ -66,7 +66,7 @@ pub fn get(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<VolumeRefs> {
 /// Fails if the store cannot be written.
 pub fn put(objs: &dyn ObjectStore, refs: &VolumeRefs) -> RecordResult<Oid> {
     let mut data = vec![VERSION];
-    data.extend(postcard::to_stdvec(refs).map_err(RecordError::Encode)?);
+    data.extend(postcard::to_vec(refs).map_err(RecordError::Encode)?);
     Ok(objs.put(ObjectKind::Blob, data)?)
 }
 

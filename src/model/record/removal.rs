@@ -10,6 +10,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cellfs_base::commit_time::{CommitTime, CommitTimes};
+use cellfs_base::encoding::encode_after;
 use cellfs_base::format;
 use cellfs_base::id::{BranchId, Oid};
 use cellfs_base::stamp::{Dot, Stamp};
@@ -312,7 +313,7 @@ pub fn put_note(
     kept: Option<Oid>,
     time_ms: u64,
 ) -> RecordResult<Oid> {
-    let data = postcard::to_extend(value, vec![format::REMOVALS]).map_err(RecordError::Encode)?;
+    let data = encode_after(vec![format::REMOVALS], value).map_err(RecordError::Encode)?;
     let data = objs.put(ObjectKind::Blob, data)?;
     let mut entries = vec![TreeEntry::new(FILE, DATA_ENTRY, data)];
     entries.extend(kept.map(|tree| TreeEntry::new(TREE, "kept", tree)));

@@ -238,7 +238,7 @@ mod tests {
             choices in proptest::collection::vec(proptest::prelude::any::<u64>(), 1..60),
         ) {
             let r = arbitrary_record(&choices);
-            let mut bytes = postcard::to_stdvec(&r).unwrap();
+            let mut bytes = postcard::to_vec(&r).unwrap();
             let len = bytes.len();
             bytes.extend_from_slice(b"more");
             assert_eq!(record(&bytes), Some((r.id, len)));

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::sync::Mutex;
 
 use cellfs_base::bytes_lru::BytesLru;
+use cellfs_base::encoding::DecodeError;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
@@ -45,7 +46,7 @@ impl TrieEntry for NameEntry {
         Some((place, data.len() - rest.len()))
     }
 
-    fn decode<'a>(id: &'a Self, _: &[u8]) -> postcard::Result<Cow<'a, Self>> {
+    fn decode<'a>(id: &'a Self, _: &[u8]) -> Result<Cow<'a, Self>, DecodeError> {
         Ok(Cow::Borrowed(id))
     }
 
@@ -73,7 +74,7 @@ impl TrieEntry for Record {
         skip::record(data)
     }
 
-    fn decode<'a>(_: &'a FileId, data: &[u8]) -> postcard::Result<Cow<'a, Self>> {
+    fn decode<'a>(_: &'a FileId, data: &[u8]) -> Result<Cow<'a, Self>, DecodeError> {
         postcard::from_bytes(data).map(Cow::Owned)
     }
 

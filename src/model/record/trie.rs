@@ -25,6 +25,7 @@ pub use leaf::TrieLeaf;
 pub(crate) use tests::differing;
 
 use cellfs_base::bytes_lru::BytesLru;
+use cellfs_base::encoding::DecodeError;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::limit;
 use cellfs_storage::git::objects::{ObjectError, ObjectKind};
@@ -58,7 +59,7 @@ pub trait TrieEntry: Clone + PartialEq + Serialize + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if `data` is malformed.
-    fn decode<'a>(id: &'a Self::Id, data: &[u8]) -> postcard::Result<Cow<'a, Self>>;
+    fn decode<'a>(id: &'a Self::Id, data: &[u8]) -> Result<Cow<'a, Self>, DecodeError>;
 
     /// Returns the entry's trie key.
     fn trie_key(&self) -> TrieKey {

@@ -117,7 +117,7 @@ fn cursor_beyond_the_end_yields_an_empty_page() {
     let page = log.page_after(FeedCursor { run, position }, 2);
     assert!(page.entries.is_empty() && !page.has_more);
     assert_eq!(page.next.to_string(), "2a:3");
-    let longest = postcard::to_stdvec(&FeedCursor {
+    let longest = postcard::to_vec(&FeedCursor {
         run: u64::MAX,
         position,
     })

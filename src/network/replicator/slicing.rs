@@ -304,7 +304,8 @@ mod tests {
             let rng = &mut fastrand::Rng::with_seed(seed);
             let count = rng.usize(2..400);
             let history = RandomHistory::new(rng, count, true);
-            let known = Some(&history.commits[rng.usize(..count / 2)]).filter(|_| rng.bool());
+            let commit = &history.commits[rng.usize(..count / 2)];
+            let known = rng.bool().then_some(commit);
             let sizes = history.fetch(known);
             assert!(
                 sizes.iter().sum::<usize>() <= count,

@@ -87,7 +87,7 @@ impl StreamHeader {
     }
 
     fn write(&self, to: &mut dyn Write) -> io::Result<()> {
-        let bytes = postcard::to_stdvec(self).map_err(io::Error::other)?;
+        let bytes = postcard::to_vec(self).map_err(io::Error::other)?;
         to.write_all(&[u8::try_from(bytes.len()).map_err(io::Error::other)?])?;
         to.write_all(&bytes)
     }

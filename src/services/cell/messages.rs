@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cellfs_base::config::NodeOptions;
+use cellfs_base::encoding::encode_after;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::{clock, timeouts};
@@ -136,7 +137,7 @@ impl MessageService {
         match payload.split_first()? {
             (&FLOODED_MESSAGE, body) => {
                 let message: PeerBroadcast = postcard::from_bytes(body).ok()?;
-                let ack = postcard::to_extend(&(author, message.number), vec![FLOODED_ACK]).ok()?;
+                let ack = encode_after(vec![FLOODED_ACK], &(author, message.number)).ok()?;
                 let has_link = peers.connected().iter().any(|(node, _)| *node == author);
                 if self.state.deliver(author, message) && !has_link {
                     peers.announce(ack).ok()?;

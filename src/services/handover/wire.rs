@@ -230,7 +230,7 @@ mod tests {
             verifies: true,
         };
         assert_eq!(
-            postcard::to_stdvec(&holdings).unwrap().len(),
+            postcard::to_vec(&holdings).unwrap().len(),
             HoldingsRequest::BYTES_MAX
         );
         let offer = TakeOffer {
@@ -241,7 +241,7 @@ mod tests {
             is_upload: true,
         };
         assert_eq!(
-            postcard::to_stdvec(&offer).unwrap().len(),
+            postcard::to_vec(&offer).unwrap().len(),
             TakeOffer::BYTES_MAX
         );
     }

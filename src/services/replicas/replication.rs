@@ -21,6 +21,7 @@ pub mod wire;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use cellfs_base::encoding::encode_after;
 use cellfs_base::id::VolumeName;
 use cellfs_base::local_wait;
 use cellfs_base::stamp::Dot;
@@ -119,7 +120,7 @@ pub fn decode_gossiped_heads(value: &str) -> Vec<HeadAnnouncement> {
 }
 
 fn encode<T: Serialize>(value: &T) -> Option<Vec<u8>> {
-    postcard::to_extend(value, vec![VERSION]).ok()
+    encode_after(vec![VERSION], value).ok()
 }
 
 fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {

@@ -271,8 +271,9 @@ impl ManifestEntries {
             return Err(size);
         }
         let mut out = Vec::with_capacity(count);
-        for (n, mut entry) in body.chunks_exact(ChunkRef::BYTES).enumerate() {
-            let ChunkRef { id, len } = ChunkRef::decode(&mut entry).ok_or(size)?;
+        let (entries, _) = body.as_chunks::<{ ChunkRef::BYTES }>();
+        for (n, entry) in entries.iter().enumerate() {
+            let ChunkRef { id, len } = ChunkRef::decode(&mut entry.as_slice()).ok_or(size)?;
             let is_last = position != ManifestNodePosition::Inner && n + 1 == count;
             let least = if is_last { 1 } else { CHUNK_BYTES_MIN };
             if !(least..=CHUNK_BYTES_MAX).contains(&len) {

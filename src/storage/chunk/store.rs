@@ -572,7 +572,7 @@ fn read_table(dir: &Path, pack_bytes_max: u64) -> io::Result<ChunkTable> {
             continue;
         };
         t.next_pack = n + 1;
-        t.active = Some(n).filter(|_| p.end < pack_bytes_max);
+        t.active = (p.end < pack_bytes_max).then_some(n);
         t.packs.insert(n, p);
         for r in records {
             let location = r.location(n);

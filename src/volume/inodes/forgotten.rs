@@ -130,7 +130,7 @@ impl SpillFile {
     }
 
     fn find(&self, id: FileId) -> io::Result<Option<(u64, ForgottenInode)>> {
-        let key = postcard::to_stdvec(&id).map_err(io::Error::other)?;
+        let key = postcard::to_vec(&id).map_err(io::Error::other)?;
         let has_id = |slot: &[u8; SLOT_BYTES]| slot[4..].starts_with(&key);
         self.find_slot(id, |slot| {
             Some(decode_slot(Some(slot).filter(|slot| has_id(slot))?)?.1)

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use cellfs_base::durable;
+use cellfs_base::encoding::encode_after;
 use cellfs_base::io_error::is_disk_full;
 use cellfs_base::sync::lock;
 
@@ -143,8 +144,7 @@ pub fn bar_older_releases(dir: &Path, reason: &str) -> io::Result<()> {
 fn append_frame(mut bytes: Vec<u8>, entry: &JournalEntry) -> Result<Vec<u8>, JournalError> {
     let start = bytes.len();
     bytes.extend_from_slice(&[0; 8]);
-    let mut bytes =
-        postcard::to_extend(entry, bytes).map_err(|e| JournalError::Encode(e.to_string()))?;
+    let mut bytes = encode_after(bytes, entry).map_err(|e| JournalError::Encode(e.to_string()))?;
     let (head, payload) = bytes[start..].split_at_mut(8);
     let len = u32::try_from(payload.len())
         .ok()

@@ -23,7 +23,7 @@ pub struct LargeFileList {
     basis: Option<(View, u64)>,
     /// The chunk store's count of damaged chunks at the last update.
     damaged_chunks: u64,
-    files: BTreeMap<FileId, SmallVec<[Oid; 1]>>,
+    files: BTreeMap<FileId, SmallVec<Oid, 1>>,
     /// The number of files that have each version.
     holder_counts: HashMap<Oid, u32>,
     /// The versions of `files` that are not secured.

@@ -262,7 +262,7 @@ impl HistoryRemover {
         let mut removed_objects = removals.objects.clone();
         if let Some(kept) = &work.cut {
             let tree = keep_tree(&stage, kept.blobs.clone(), kept.trees.clone())?;
-            let tree = Some(tree).filter(|_| !kept.blobs.is_empty());
+            let tree = (!kept.blobs.is_empty()).then_some(tree);
             let note = put_note(&stage, &kept.cut, kept.anchors(), tree, time_ms)?;
             markers.push(table.stored.replace_all(CUT, Some(note)));
             removed_objects = Arc::new(kept.removed_objects(removals));

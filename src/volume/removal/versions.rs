@@ -54,7 +54,7 @@ const LIFETIMES_FORMAT: StateFormat = StateFormat::new(format::REMOVALS);
 pub struct ContentHistory {
     /// The manifest heads under which records have the content, in ascending order.
     #[serde(with = "cellfs_model::record::removal::oid_list")]
-    pub heads: SmallVec<[Oid; 1]>,
+    pub heads: SmallVec<Oid, 1>,
     /// The lifetime of the content in each file.
     pub files: CompactMap<FileId, VersionLifetime>,
     /// The first push that brought a pointer to the content, as a lifetime of one commit.

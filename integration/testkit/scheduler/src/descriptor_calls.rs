@@ -111,16 +111,16 @@ unsafe extern "C" fn send(fd: c_int, buffer: *const c_void, len: usize, flags: c
 
 /// Collects the standard output and the standard error of each process.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn write(fd: c_int, buffer: *const u8, len: usize) -> isize {
+unsafe extern "C" fn write(fd: c_int, buffer: *const libc::c_void, len: usize) -> isize {
     let is_standard = [libc::STDOUT_FILENO, libc::STDERR_FILENO].contains(&fd);
     let writer =
         own_id().filter(|id| is_standard && with_world(|world| world.threads[*id].process != 0));
     // SAFETY: the caller vouches for the buffer.
     unsafe {
         let Some(id) = writer else {
-            return call_original!(c"write": fn(c_int, *const u8, usize) -> isize, fd, buffer, len);
+            return call_original!(c"write": fn(c_int, *const libc::c_void, usize) -> isize, fd, buffer, len);
         };
-        let bytes = std::slice::from_raw_parts(buffer, len);
+        let bytes = std::slice::from_raw_parts(buffer.cast::<u8>(), len);
         with_world(|world| world.process_of(id).output.append(fd, bytes));
     }
     len as isize

@@ -6,7 +6,7 @@ use cellfs_base::copy_number::CopyNumber;
 use cellfs_base::readable::{format_bytes, format_count, format_seconds};
 use cellfs_services::copies::commands::{LayoutChange, LayoutCommand};
 use cellfs_services::copies::reports::{FileTotal, LayoutNodeState, LayoutReport};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::frame;
 use crate::web::address::PageAddress;
@@ -49,7 +49,7 @@ fn chosen_number(request: &PageRequest) -> PageResult<CopyNumber> {
     number.ok_or_else(|| PageError::invalid("choose a replication factor"))
 }
 
-fn node_table(report: &LayoutReport) -> Markup {
+fn node_table(report: &LayoutReport) -> Html {
     // The amounts count only content that has a number of copies.
     let has_amounts = report.status.content.files > 0;
     html! {

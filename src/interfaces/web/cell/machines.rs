@@ -12,7 +12,7 @@ use cellfs_services::members::commands::{
 use cellfs_services::ordering::reports::OrderingStatus;
 use cellfs_services::volumes::admission::describe_admission;
 use cellfs_services::volumes::commands::ListVolumesCommand;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::frame;
 use crate::web::address::PageAddress;
@@ -87,7 +87,7 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
     Ok(frame("cell", &content).polled_every(3))
 }
 
-fn describe_storage(status: &NodeStatus) -> Markup {
+fn describe_storage(status: &NodeStatus) -> Html {
     let limited = Vec::from_iter(
         status
             .volumes
@@ -122,7 +122,7 @@ fn describe_storage(status: &NodeStatus) -> Markup {
     }
 }
 
-fn describe_ordering(ordering: &OrderingStatus) -> Markup {
+fn describe_ordering(ordering: &OrderingStatus) -> Html {
     html! {
         section #ordering.card data-live {
             h2 { "Ordered directories" }

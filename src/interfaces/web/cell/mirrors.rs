@@ -6,7 +6,7 @@ use cellfs_services::mirrors::commands::{
     AddMirrorCommand, MirrorState, MirrorStatus, RemoveMirrorCommand,
 };
 use hyper::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{frame, volume_options};
 use crate::web::address::PageAddress;
@@ -71,7 +71,7 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
     Ok(frame("mirrors", &content).polled_every(3))
 }
 
-fn row(mirror: &MirrorStatus) -> Markup {
+fn row(mirror: &MirrorStatus) -> Html {
     let (color, state) = match &mirror.state {
         MirrorState::Ok => ("green", "In step"),
         MirrorState::Failing => ("red", "Failing"),

@@ -2,7 +2,7 @@
 
 use cellfs_base::readable::format_seconds;
 use cellfs_services::tokens::reach::{LinkAudience, ReachCommand};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::web::address::PageAddress;
 use crate::web::error::PageResult;
@@ -12,7 +12,7 @@ use crate::web::qr_code;
 use crate::web::request::PageRequest;
 use crate::web::widgets::{PageIcon, copyable, icon, sentence};
 
-pub(crate) fn button() -> Markup {
+pub(crate) fn button() -> Html {
     html! { form method="post" action="phone" { button.small { (icon(PageIcon::Phone)) "Open on a phone" } } }
 }
 

@@ -7,7 +7,7 @@ use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_base::retention_policy::RetentionPolicy;
 use cellfs_services::retention::commands::{PolicyChange, RetentionCommand};
 use cellfs_services::retention::reports::{PolicyLoss, RetentionReport};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::frame;
 use crate::web::address::PageAddress;
@@ -33,7 +33,7 @@ fn format_period(seconds: u64) -> String {
     format_count(seconds / size, one, many)
 }
 
-fn describe_policy(report: &RetentionReport) -> Markup {
+fn describe_policy(report: &RetentionReport) -> Html {
     html! {
         ul {
             @match report.policy {

@@ -7,7 +7,7 @@ use cellfs_base::readable::format_bytes;
 use cellfs_services::tokens::commands::{
     ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenState, TokenSummary,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{frame, volume_options};
 use crate::web::address::PageAddress;
@@ -55,7 +55,7 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
     Ok(frame("tokens", &content).polled_every(10))
 }
 
-fn describe_rights(token: &TokenSummary) -> Markup {
+fn describe_rights(token: &TokenSummary) -> Html {
     let terms = token.terms.unwrap_or_default();
     html! {
         @if terms.link {
@@ -72,7 +72,7 @@ fn describe_rights(token: &TokenSummary) -> Markup {
     }
 }
 
-fn row(token: &TokenSummary) -> Markup {
+fn row(token: &TokenSummary) -> Html {
     html! {
         tr {
             th scope="row" { (name(&token.name)) @if token.state != TokenState::Valid { " " (badge("gray", token.state.as_str())) } }

@@ -6,7 +6,7 @@ use cellfs_base::readable::format_bytes;
 use cellfs_services::history::commands::{RequestedResolution, ResolveCommand};
 use cellfs_services::volumes::reports::{ConflictReport, StoreDetails};
 use hyper::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::fingerprint;
 use crate::web::address::PageAddress;
@@ -32,7 +32,7 @@ pub(super) fn render(
     place: &VolumePlace<'_>,
     conflict: &ConflictReport,
     store: &StoreDetails,
-) -> Markup {
+) -> Html {
     let is_owner = place.request.is_owner();
     let may_write = place.request.may_write();
     let action = place.link("resolve").with("seen", seen_text(conflict));

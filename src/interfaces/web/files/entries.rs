@@ -8,7 +8,7 @@ use cellfs_base::listing::PageEntry;
 use cellfs_base::readable::format_bytes;
 use cellfs_services::space::commands::DirectorySizesCommand;
 use cellfs_services::tokens::links::PathLinks;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::order::{FolderOrder, SortColumn};
 use super::preview::is_picture;
@@ -71,7 +71,7 @@ fn symbol_of(entry: &PageEntry) -> PageIcon {
 }
 
 /// Renders the box that selects an entry. The value is escaped, because a form cannot carry every name.
-fn checkbox(entry: &PageEntry) -> Markup {
+fn checkbox(entry: &PageEntry) -> Html {
     let bytes = entry.name.as_bytes();
     html! {
         input.pick type="checkbox" form="selection" name="pick" value=(escape(bytes).to_string())
@@ -79,7 +79,7 @@ fn checkbox(entry: &PageEntry) -> Markup {
     }
 }
 
-fn select_all() -> Markup {
+fn select_all() -> Html {
     html! { input.needs-script type="checkbox" data-pick-all aria-label="Select all on this page"; }
 }
 
@@ -89,7 +89,7 @@ fn sort_link(
     order: FolderOrder,
     column: SortColumn,
     label: &str,
-) -> Markup {
+) -> Html {
     html! {
         a.sort href=(order.after_click(column).add_to(folder.link("files").at(at))) {
             (label)
@@ -120,7 +120,7 @@ pub(super) fn table(
     order: Option<FolderOrder>,
     entries: &[&PageEntry],
     shared: &PathLinks,
-) -> Markup {
+) -> Html {
     let is_editable = folder.request.may_write() && at.is_none();
     let may_share = folder.request.is_owner() && at.is_none();
     let rows = entries
@@ -177,7 +177,7 @@ pub(super) fn grid(
     order: FolderOrder,
     entries: &[&PageEntry],
     shared: &PathLinks,
-) -> Markup {
+) -> Html {
     let tiles = entries
         .iter()
         .filter_map(|entry| Some((folder.below(entry.name.as_bytes()).ok()?, *entry)));

@@ -4,7 +4,7 @@ use cellfs_base::listing::EntryDescription;
 use cellfs_base::readable::format_bytes;
 use cellfs_services::files::{PathContents, StoredContent};
 use cellfs_services::levels::reports::LocateReport;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::order::FolderOrder;
 use super::preview::{SHOWN_BYTES_MAX, ShownContent, is_picture, pdf_viewer, picture_type};
@@ -85,13 +85,13 @@ pub(super) async fn show(
 }
 
 /// Renders the ways to the pictures before and after a picture, in the order of its directory.
-async fn link_neighbours(place: &VolumePlace<'_>, at: Option<&str>) -> PageResult<Markup> {
+async fn link_neighbours(place: &VolumePlace<'_>, at: Option<&str>) -> PageResult<Html> {
     let folder = place.parent_or_self();
     if picture_type(place).is_none() || folder.path == place.path {
-        return Ok(Markup::default());
+        return Ok(Html::default());
     }
     let PathContents::Directory(mut page) = folder.read(at, sorted_part(Vec::new())).await? else {
-        return Ok(Markup::default());
+        return Ok(Html::default());
     };
     let order = FolderOrder::parse(&place.request.fields);
     page.entries.retain(is_picture);
@@ -102,7 +102,7 @@ async fn link_neighbours(place: &VolumePlace<'_>, at: Option<&str>) -> PageResul
         .iter()
         .position(|entry| entry.name.as_bytes() == own);
     let Some(index) = index.filter(|_| page.entries.len() > 1) else {
-        return Ok(Markup::default());
+        return Ok(Html::default());
     };
 
     let step = |index: Option<usize>, relation: &str, label: &str| {
@@ -125,7 +125,7 @@ async fn link_neighbours(place: &VolumePlace<'_>, at: Option<&str>) -> PageResul
     })
 }
 
-fn holders(mut report: LocateReport, tag: &str) -> Markup {
+fn holders(mut report: LocateReport, tag: &str) -> Html {
     report.nodes.sort_by(|a, b| a.name.cmp(&b.name));
     html! {
         h2 { "Nodes that have it" }

@@ -9,7 +9,7 @@ use cellfs_base::listing::ListingQuery;
 use cellfs_base::text_file;
 use cellfs_services::files::{PathContents, StoredContent};
 use hyper::{Response, StatusCode};
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use percent_encoding::percent_decode_str;
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 
@@ -38,7 +38,7 @@ pub(super) fn is_markdown(place: &VolumePlace<'_>) -> bool {
 }
 
 /// Renders the frame. The tag changes its address with the content.
-pub(super) fn frame(place: &VolumePlace<'_>, at: Option<&str>, tag: &str) -> Markup {
+pub(super) fn frame(place: &VolumePlace<'_>, at: Option<&str>, tag: &str) -> Html {
     html! {
         iframe.preview title="The rendered text" sandbox="allow-popups allow-popups-to-escape-sandbox"
             src=(place.link("markdown").at(at).with("tag", tag)) {}
@@ -135,7 +135,7 @@ fn parse(text: &str) -> impl Iterator<Item = Event<'_>> {
 pub(in crate::web) fn encode_events(bytes: &[u8]) -> Option<Vec<u8>> {
     let text = text_file::decode(bytes);
     let events = Vec::from_iter(parse(&text).take(EVENTS_MAX + 1));
-    postcard::to_extend(&events, Vec::new())
+    postcard::to_vec(&events)
         .ok()
         .filter(|_| events.len() <= EVENTS_MAX)
 }
@@ -285,9 +285,9 @@ pub(crate) async fn send(request: &PageRequest) -> PageResult<Response<ResponseB
                 meta name="referrer" content="no-referrer";
                 base target="_blank";
                 title { "Preview" }
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
-            body { (PreEscaped(content)) }
+            body { (Html::from_already_escaped(content)) }
         }
     };
     let mut response = build_response(

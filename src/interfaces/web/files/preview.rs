@@ -11,7 +11,7 @@ use cellfs_base::readable::format_bytes;
 use cellfs_base::tasks;
 use cellfs_base::text_file;
 use cellfs_services::files::{PathContents, StoredContent};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::api::{is_utf8_text, media_type_of};
 use crate::web::address::PageAddress;
@@ -70,7 +70,7 @@ pub(super) fn playable_type(place: &VolumePlace<'_>) -> Option<&'static str> {
     })
 }
 
-fn player(source: &PageAddress, media_type: &str) -> Markup {
+fn player(source: &PageAddress, media_type: &str) -> Html {
     html! {
         @if media_type.starts_with("audio/") {
             audio.preview controls preload="metadata" src=(source) {}
@@ -89,7 +89,7 @@ pub(super) fn pdf_viewer(
     place: &VolumePlace<'_>,
     at: Option<&str>,
     file: &EntryDescription,
-) -> Option<Markup> {
+) -> Option<Html> {
     let is_pdf = file.kind == "file" && media_type_of(&place.path) == "application/pdf";
     if !is_pdf || !(1..=PICTURE_BYTES_MAX).contains(&file.size) {
         return None;
@@ -104,7 +104,7 @@ pub(super) fn pdf_viewer(
 /// The content of one version of a file.
 pub(crate) enum ShownContent {
     Text(String),
-    Other(Markup),
+    Other(Html),
 }
 
 impl ShownContent {
@@ -182,13 +182,13 @@ impl ShownContent {
         let slot = place.request.gateway.decoder_slots.acquire().await;
         let _slot = slot.map_err(|error| failed(&error))?;
 
-        let texts = postcard::to_extend(&(old, new), Vec::new()).map_err(|error| failed(&error))?;
+        let texts = postcard::to_vec(&(old, new)).map_err(|error| failed(&error))?;
         let output = ContentDecoder::Comparison.run(texts).await;
         let output = output.map_err(|error| failed(&error))?;
         Ok(output.and_then(|bytes| postcard::from_bytes(&bytes).ok()))
     }
 
-    pub(crate) fn to_markup(&self) -> Markup {
+    pub(crate) fn to_markup(&self) -> Html {
         match self {
             Self::Other(markup) => markup.clone(),
             Self::Text(text) if text.is_empty() => html! { p.remark { "The file is empty." } },
@@ -197,11 +197,11 @@ impl ShownContent {
     }
 }
 
-fn no_preview(size: u64) -> Markup {
+fn no_preview(size: u64) -> Html {
     html! { p.remark { "There is no preview of this file (" (format_bytes(size)) ")." } }
 }
 
-fn text_markup(text: &str, has_more: bool) -> Markup {
+fn text_markup(text: &str, has_more: bool) -> Html {
     html! {
         // A parser drops the line break that directly follows `pre`.
         pre.preview { "\n" (text[..text.floor_char_boundary(SHOWN_BYTES_MAX)]) }

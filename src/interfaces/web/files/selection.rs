@@ -8,7 +8,7 @@ use cellfs_base::readable::format_count;
 use cellfs_services::files::{ReceivedBody, WriteOperation};
 use cellfs_volume::fs::by_path::{PathChange, PathEdit};
 use hyper::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{PAGE_ENTRIES, archive};
 use crate::http::{ResponseBody, decode_escapes};
@@ -19,7 +19,7 @@ use crate::web::request::VolumePlace;
 use crate::web::widgets::{PageIcon, icon, name};
 
 /// Renders the form that the boxes of the entries belong to. The style sheet shows it while a box is checked.
-pub(super) fn toolbar(folder: &VolumePlace<'_>, at: Option<&str>) -> Markup {
+pub(super) fn toolbar(folder: &VolumePlace<'_>, at: Option<&str>) -> Html {
     html! {
         form #selection.card.selection method="post" action=(folder.link("selection").at(at)) data-plain aria-label="Selection" {
             output #picked.needs-script {}

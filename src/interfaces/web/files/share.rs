@@ -4,7 +4,7 @@ use cellfs_base::secret_text::SecretText;
 use cellfs_base::{duration, size};
 use cellfs_services::tokens::links::{FindLinksCommand, PathLinks, ShareCommand};
 use cellfs_services::tokens::reach::{LinkAudience, ReachCommand};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::web::address::PageAddress;
 use crate::web::error::PageResult;
@@ -28,7 +28,7 @@ pub(super) async fn find_links(place: &VolumePlace<'_>, at: Option<&str>) -> Pag
 }
 
 /// Says through which links guests reach the place of a page.
-pub(super) fn describe_links(shared: &PathLinks) -> Markup {
+pub(super) fn describe_links(shared: &PathLinks) -> Html {
     html! {
         div #links data-live hidden[shared.links.is_empty()] {
             @for link in &shared.links {
@@ -43,7 +43,7 @@ pub(super) fn describe_links(shared: &PathLinks) -> Markup {
 }
 
 /// Marks an entry of a directory that is the target of a link.
-pub(super) fn mark_if_shared(shared: &PathLinks, entry: &VolumePlace<'_>) -> Markup {
+pub(super) fn mark_if_shared(shared: &PathLinks, entry: &VolumePlace<'_>) -> Html {
     let links = || {
         shared
             .links_below

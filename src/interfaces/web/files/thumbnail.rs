@@ -91,7 +91,7 @@ pub(in crate::web) fn reduce(photo: &[u8]) -> Option<Vec<u8>> {
     let mut reduced = Vec::new();
     let mut encoder = Encoder::new(&mut reduced, QUALITY);
     if let Some(orientation) = decoder.exif_data().and_then(find_orientation) {
-        encoder.add_app_segment(1, &exif_with(orientation)).ok()?;
+        encoder.add_app_segment(1, exif_with(orientation)).ok()?;
     }
     encoder.encode(&pixels, width, height, color).ok()?;
     Some(reduced)
@@ -135,7 +135,7 @@ mod tests {
     fn photo(exif: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut encoder = Encoder::new(&mut bytes, 90);
-        encoder.add_app_segment(1, exif).unwrap();
+        encoder.add_app_segment(1, exif.to_vec()).unwrap();
         encoder
             .encode(&[99; 1600 * 16], 1600, 16, ColorType::Luma)
             .unwrap();

@@ -13,7 +13,7 @@ use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::{HeaderMap, Response, StatusCode, header};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::api::form::{FormDecoder, FormError};
 use crate::http::{self, ResponseBody, drain_body, next_buffer};
@@ -22,7 +22,7 @@ use crate::web::layout::{ActionOutcome, MainTab, PageView, is_from_script};
 use crate::web::request::{PageRequest, VolumePlace};
 use crate::web::widgets::{PageIcon, empty_state, icon, name};
 
-pub(super) fn form(folder: &VolumePlace<'_>) -> Markup {
+pub(super) fn form(folder: &VolumePlace<'_>) -> Html {
     html! {
         form #upload method="post" enctype="multipart/form-data" action=(folder.link("upload")) data-new-only[folder.request.is_guest()] {
             input.without-script type="file" name="file" required aria-label="File to upload";

@@ -6,7 +6,7 @@ use cellfs_services::history::entries::reports::{
     FileChangeKind, FileChangeReport, HistoryEntry, HistoryEntryKind,
 };
 use hyper::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::entries::{render_origin, render_paths, render_undo_button, scope_of};
 use super::{change_badge, change_kind, describe_versions};
@@ -102,7 +102,7 @@ async fn compare(
     place: &VolumePlace<'_>,
     change: &FileChangeReport,
     entry: &HistoryEntry,
-) -> PageResult<Markup> {
+) -> PageResult<Html> {
     let file = &place.with_path(change.path.clone());
     let former = &place.with_path(change.former_path.as_ref().unwrap_or(&change.path).clone());
     let kind = change.change;
@@ -110,7 +110,7 @@ async fn compare(
         !change.directory && !matches!(kind, FileChangeKind::Attributes | FileChangeKind::Renamed);
     let before = entry.before.as_deref();
     let before = before.filter(|_| has_content && kind != FileChangeKind::Created);
-    let after = Some(entry.id.as_str()).filter(|_| has_content && kind != FileChangeKind::Deleted);
+    let after = (has_content && kind != FileChangeKind::Deleted).then_some(entry.id.as_str());
 
     let mut old = ShownContent::Text(String::new());
     let mut new = ShownContent::Text(String::new());

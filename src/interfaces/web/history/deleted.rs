@@ -5,7 +5,7 @@ use std::str::FromStr;
 use cellfs_base::readable::format_bytes;
 use cellfs_services::history::commands::DeletedFilesCommand;
 use cellfs_services::history::reports::RestorableFile;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::heading;
 use crate::web::error::PageResult;
@@ -67,7 +67,7 @@ pub(crate) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     Ok(PageView::new(MainTab::History, "Deleted files", body))
 }
 
-fn row(place: &VolumePlace<'_>, file: &RestorableFile) -> Markup {
+fn row(place: &VolumePlace<'_>, file: &RestorableFile) -> Html {
     let at = Some(file.revision.as_str());
     let is_gone = file.obstacle().is_some();
     let shown = name(file.path.as_bytes());

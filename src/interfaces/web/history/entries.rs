@@ -5,7 +5,7 @@ use cellfs_services::history::commands::{EntriesCommand, HistoryScope};
 use cellfs_services::history::entries::reports::{
     FileChangeReport, HistoryEntry, HistoryEntryKind,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{PAGE_VERSIONS, TimelineRows, change_badge};
 use crate::web::error::PageResult;
@@ -47,7 +47,7 @@ pub(super) async fn list_rows(
 }
 
 /// Renders the path of a change, and for a move both paths.
-pub(super) fn render_paths(change: &FileChangeReport) -> Markup {
+pub(super) fn render_paths(change: &FileChangeReport) -> Html {
     let slash = if change.directory { "/" } else { "" };
     html! {
         @if let Some(from) = &change.from { (name(from.as_bytes())) (slash) span.muted { " to " } }
@@ -56,7 +56,7 @@ pub(super) fn render_paths(change: &FileChangeReport) -> Markup {
 }
 
 /// Says what has made an entry, unless somebody has simply written files.
-pub(super) fn render_origin(entry: &HistoryEntry) -> Option<Markup> {
+pub(super) fn render_origin(entry: &HistoryEntry) -> Option<Html> {
     let origin = match entry.kind {
         HistoryEntryKind::Writes => return None,
         HistoryEntryKind::BeforeCut => return Some(name(&entry.summary)),
@@ -77,7 +77,7 @@ pub(super) fn render_origin(entry: &HistoryEntry) -> Option<Markup> {
 }
 
 /// Renders the button that leads to the question, if the session can undo the entry.
-pub(super) fn render_undo_button(place: &VolumePlace<'_>, entry: &HistoryEntry) -> Markup {
+pub(super) fn render_undo_button(place: &VolumePlace<'_>, entry: &HistoryEntry) -> Html {
     let request = place.request;
     html! {
         @if request.is_owner() && request.may_write() && entry.kind.refusal().is_none() {
@@ -86,7 +86,7 @@ pub(super) fn render_undo_button(place: &VolumePlace<'_>, entry: &HistoryEntry) 
     }
 }
 
-fn render_row(place: &VolumePlace<'_>, entry: &HistoryEntry) -> Markup {
+fn render_row(place: &VolumePlace<'_>, entry: &HistoryEntry) -> Html {
     html! {
         li {
             div.when { (time(entry.time)) span.muted { (name(&entry.author)) } }

@@ -6,7 +6,7 @@
 use cellfs_base::readable::format_count;
 use cellfs_services::history::commands::UndoCommand;
 use cellfs_services::history::entries::reports::{FileChangeKind, UndoReport};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::entries::{render_origin, render_paths};
 use crate::web::error::PageResult;
@@ -31,7 +31,7 @@ async fn run_undo(place: &VolumePlace<'_>, seen: Option<String>) -> PageResult<U
 }
 
 /// Renders the first lines of a list of `count`, and folds the others.
-fn render_list(lines: &[Markup], count: u64) -> Markup {
+fn render_list(lines: &[Html], count: u64) -> Html {
     let (open, folded) = lines.split_at(lines.len().min(OPEN_LINES_MAX));
     let unlisted = count - lines.len() as u64;
     html! {
@@ -48,7 +48,7 @@ fn render_list(lines: &[Markup], count: u64) -> Markup {
     }
 }
 
-fn render_changes(report: &UndoReport) -> Markup {
+fn render_changes(report: &UndoReport) -> Html {
     let lines = report.changes.iter().map(|change| {
         let action = match change.change {
             FileChangeKind::Renamed => badge("gray", "Move back"),
@@ -69,7 +69,7 @@ fn render_changes(report: &UndoReport) -> Markup {
     render_list(&Vec::from_iter(lines), report.count_changes())
 }
 
-fn render_skipped(report: &UndoReport) -> Markup {
+fn render_skipped(report: &UndoReport) -> Html {
     let lines = report.skipped.iter().map(|left| {
         html! { span { strong { (name(left.path.as_bytes())) } ": " (left.reason.describe()) } }
     });

@@ -1,7 +1,7 @@
 //! Draws the charts of traffic and disk use as SVG. Pure.
 
 use cellfs_base::readable::{format_bytes, format_seconds};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::usage::UsageSample;
 
@@ -38,13 +38,7 @@ fn rates(samples: &[UsageSample], total: impl Fn(&UsageSample) -> u64) -> Vec<Ch
 }
 
 /// Draws series that end at the same time, each with its class, between two values.
-fn plot(
-    label: &str,
-    series: &[(&str, &[ChartPoint])],
-    bottom: u64,
-    top: u64,
-    unit: &str,
-) -> Markup {
+fn plot(label: &str, series: &[(&str, &[ChartPoint])], bottom: u64, top: u64, unit: &str) -> Html {
     let times = || {
         series
             .iter()
@@ -73,7 +67,7 @@ fn plot(
     }
 }
 
-pub(super) fn traffic(samples: &[UsageSample]) -> Markup {
+pub(super) fn traffic(samples: &[UsageSample]) -> Html {
     let received = rates(samples, |sample| sample.received);
     let sent = rates(samples, |sample| sample.sent);
     let top = received
@@ -94,7 +88,7 @@ pub(super) fn traffic(samples: &[UsageSample]) -> Markup {
     }
 }
 
-pub(super) fn disk(samples: &[UsageSample]) -> Markup {
+pub(super) fn disk(samples: &[UsageSample]) -> Html {
     let used: Vec<_> = samples
         .iter()
         .filter_map(|sample| {

@@ -3,13 +3,13 @@
 use cellfs_base::readable::format_count;
 use cellfs_services::health::reports::{DepartureVerdict, NodeStatus, TrafficReport};
 use cellfs_services::replication::reports::PeerState;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::web::widgets::{PageIcon, icon, name, names, sentence};
 
 const LINES_MAX: usize = 4;
 
-fn verdict(color: &str, title: &str, details: &Markup) -> Markup {
+fn verdict(color: &str, title: &str, details: &Html) -> Html {
     html! {
         div.verdict {
             span.disc.(color) { (icon(PageIcon::Power)) }
@@ -23,7 +23,7 @@ pub(super) fn describe(
     departure: &DepartureVerdict,
     status: &NodeStatus,
     traffic: &TrafficReport,
-) -> Markup {
+) -> Html {
     let not_yet = |details| verdict("yellow", "Not yet safe to switch off", &details);
     match departure {
         DepartureVerdict::OnlyNode => {

@@ -7,7 +7,7 @@ use cellfs_base::id::VolumeName;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::tasks;
 use cellfs_services::health::reports::NodeStatus;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::web::address::PageAddress;
 use crate::web::error::PageResult;
@@ -37,7 +37,7 @@ async fn describe_size(request: &PageRequest, id: &VolumeName) -> String {
     }
 }
 
-pub(super) async fn describe(request: &PageRequest, status: &NodeStatus) -> PageResult<Markup> {
+pub(super) async fn describe(request: &PageRequest, status: &NodeStatus) -> PageResult<Html> {
     let mut rows = Vec::new();
     for volume in request.volumes()? {
         let size = describe_size(request, &volume).await;

@@ -3,7 +3,7 @@
 use std::f64::consts::{PI, TAU};
 
 use cellfs_services::health::reports::NodeStatus;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::peer_state;
 use crate::web::widgets::visible_text;
@@ -13,7 +13,7 @@ const PEERS_MAX: usize = 10;
 const LABEL_CHARS_MAX: usize = 13;
 const RADIUS_X: f64 = 150.0;
 
-fn draw_node(name: &str, color: &str, x: f64, y: f64) -> Markup {
+fn draw_node(name: &str, color: &str, x: f64, y: f64) -> Html {
     let mut label = visible_text(name.as_bytes());
     if let Some((end, _)) = label.char_indices().nth(LABEL_CHARS_MAX) {
         label.replace_range(end.., "…");
@@ -27,7 +27,7 @@ fn draw_node(name: &str, color: &str, x: f64, y: f64) -> Markup {
     }
 }
 
-pub(super) fn draw(status: &NodeStatus) -> Markup {
+pub(super) fn draw(status: &NodeStatus) -> Html {
     let peers = &status.peers[..status.peers.len().min(PEERS_MAX)];
     let radius_y = if peers.len() > 2 { 90.0 } else { 0.0 };
     let position = |index: usize| {

@@ -83,9 +83,11 @@ impl LineCounts {
                 [text @ .., b'\n'] => (text, b"\n"),
                 text => (text, b""),
             };
-            let mut spans = text.chunks_exact(SPAN_BYTES_MAX);
-            spans.by_ref().for_each(|span| add(span, b""));
-            add(spans.remainder(), end);
+            let (spans, rest) = text.as_chunks::<SPAN_BYTES_MAX>();
+            for span in spans {
+                add(span, b"");
+            }
+            add(rest, end);
         }
         Self {
             len: bytes.len(),

@@ -234,7 +234,7 @@ impl<'a> StoreMeeting<'a> {
         Ok(Some(UnsettledStore {
             identity,
             sides: describe_sides(self.joined.src, self.dots, &latest)?,
-            mixture: Some(mixture).filter(|_| !offered.has_changed),
+            mixture: (!offered.has_changed).then_some(mixture),
         }))
     }
 

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::sync::{Arc, OnceLock};
 
+use cellfs_base::encoding::encode_after;
 use cellfs_base::id::Oid;
 
 use crate::record::trie::key::TrieKey;
@@ -132,13 +133,12 @@ impl<T: TrieEntry> TrieLeafItem<T> {
 
 /// Encodes `items` as a leaf.
 pub(crate) fn encode<T: TrieEntry>(items: &[TrieLeafItem<T>]) -> RecordResult<Vec<u8>> {
-    let mut data =
-        postcard::to_extend(&items.len(), vec![LEAF_VERSION]).map_err(RecordError::Encode)?;
+    let mut data = encode_after(vec![LEAF_VERSION], &items.len()).map_err(RecordError::Encode)?;
     for item in items {
         match item {
             TrieLeafItem::Kept(leaf, i) => data.extend_from_slice(leaf.bytes(*i)),
             TrieLeafItem::New(e) => {
-                data = postcard::to_extend(e, data).map_err(RecordError::Encode)?;
+                data = encode_after(data, e).map_err(RecordError::Encode)?;
             }
         }
     }

@@ -85,7 +85,7 @@ impl Drop for TunnelHub {
 
 /// Returns the address that the other end of a tunnel listens on.
 pub(super) fn socket_addr_of(addr: &CustomAddr) -> Option<SocketAddr> {
-    let data = Some(addr.data()).filter(|_| addr.id() == TRANSPORT_ID)?;
+    let data = (addr.id() == TRANSPORT_ID).then(|| addr.data())?;
     let (_, addr): (NodeId, SocketAddr) = postcard::from_bytes(data).ok()?;
     Some(addr)
 }
@@ -212,7 +212,7 @@ impl TunnelHub {
         permits: impl Send + 'static,
     ) -> io::Result<CustomAddr> {
         let peer = (node, peer_addr);
-        let data = postcard::to_stdvec(&peer).map_err(io::Error::other)?;
+        let data = postcard::to_vec(&peer).map_err(io::Error::other)?;
         let addr = CustomAddr::from_parts(TRANSPORT_ID, &data);
         let (queue, packets) = mpsc::channel(QUEUE_PACKETS_MAX);
         lock(&self.queues.tunnels).insert(addr.clone(), queue);

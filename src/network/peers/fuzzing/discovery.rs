@@ -58,5 +58,5 @@ pub fn service_seeds() -> Vec<Vec<u8>> {
         ips: sample_addrs().into_iter().map(|addr| addr.ip()).collect(),
         text: b"\x0dcell=01234567\x08name=one".to_vec(),
     };
-    vec![postcard::to_stdvec(&records).expect("lists of known lengths")]
+    vec![postcard::to_vec(&records).expect("lists of known lengths")]
 }

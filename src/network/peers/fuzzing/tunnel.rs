@@ -119,6 +119,6 @@ pub fn check_datagrams(bytes: &[u8]) -> bool {
 pub fn datagram_seeds() -> Vec<Vec<u8>> {
     let datagram = [&[0, 0, 3][..], &[1; 8], &[2; 8], &[3; 8], b"packet"].concat();
     let (route, _) = Route::unwrap(&datagram.into()).expect("a whole packet with three hops");
-    let encode = |len| postcard::to_stdvec(&route.wrap(1, &vec![7; len])).expect("a list");
+    let encode = |len| postcard::to_vec(&route.wrap(1, &vec![7; len])).expect("a list");
     [20, 1200].map(encode).into()
 }

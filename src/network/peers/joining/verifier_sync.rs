@@ -129,7 +129,7 @@ mod tests {
             1,
             2,
         );
-        let verifier = postcard::to_stdvec(&TicketVerifier::sign(terms, &key, key.node())).unwrap();
+        let verifier = postcard::to_vec(&TicketVerifier::sign(terms, &key, key.node())).unwrap();
         let items = [&b"\x01\x01"[..], &verifier].concat();
         assert_offer_bytes::<u64, TicketVerifier>(OFFER, 300, b"\x01\x01\xac\x02", &items);
     }

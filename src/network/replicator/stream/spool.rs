@@ -270,7 +270,7 @@ impl FetchSpool {
     }
 
     fn write_head(&mut self, file: &File) -> io::Result<()> {
-        let fetch = postcard::to_stdvec(&self.fetch).map_err(io::Error::other)?;
+        let fetch = postcard::to_vec(&self.fetch).map_err(io::Error::other)?;
         let len = u32::try_from(fetch.len()).map_err(io::Error::other)?;
         let head = [&[format::UNFINISHED][..], &len.to_le_bytes(), &fetch].concat();
         file.write_all_at(&head, 0)?;

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a missing or unreadable setting keeps everything. Threads: any.
 
+use cellfs_base::encoding::encode_after;
 use cellfs_base::format;
 use cellfs_base::id::VolumeName;
 use cellfs_base::retention_policy::RetentionPolicy;
@@ -83,5 +84,5 @@ impl InventoryService {
 }
 
 fn encode_setting(setting: PolicySetting, history: Option<&[String]>) -> CommandResult<Vec<u8>> {
-    postcard::to_extend(&(setting, history), vec![format::RETENTION]).map_err(CommandError::bug)
+    encode_after(vec![format::RETENTION], &(setting, history)).map_err(CommandError::bug)
 }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use cellfs_base::encoding::encode_after;
 use cellfs_network::peers::SignerStanding;
 use serde::{Deserialize, Serialize};
 
@@ -40,7 +41,7 @@ impl KnownActs {
     /// Encodes the note.
     #[must_use]
     pub fn to_note(&self) -> Vec<u8> {
-        postcard::to_extend(self, NOTE_PREFIX.to_vec()).unwrap_or_default()
+        encode_after(NOTE_PREFIX.to_vec(), self).unwrap_or_default()
     }
 
     /// Returns the acts of a signer that count, or `None` if all of them do. An act must be known to every node that

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cellfs_base::backoff::Backoff;
+use cellfs_base::encoding::encode_after;
 use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
@@ -57,7 +58,7 @@ async fn spread(
             let mut unlinked = peers.members();
             unlinked.retain(|m| m.state == MemberState::Alive && !m.connected);
             if unlinked.iter().any(|m| state.awaits(number, m.node)) {
-                let payload = postcard::to_extend(message, vec![FLOODED_MESSAGE]).ok()?;
+                let payload = encode_after(vec![FLOODED_MESSAGE], message).ok()?;
                 peers.announce(payload).ok()?;
             }
             sleep(pause).await;

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use cellfs_base::encoding::encode_after;
 use cellfs_base::format;
 use cellfs_base::id::NodeId;
 use cellfs_base::state_file::StateFormat;
@@ -94,7 +95,7 @@ impl SettingEntry {
 
     fn signed_bytes(&self, cell: NodeId) -> Vec<u8> {
         let fields = (cell, &self.key, &self.value, self.author, self.version);
-        postcard::to_extend(&fields, b"cellfs setting 1\0".to_vec()).unwrap_or_default()
+        encode_after(b"cellfs setting 1\0".to_vec(), &fields).unwrap_or_default()
     }
 
     fn id(&self) -> SettingId {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use cellfs_base::access::LinkTarget;
+use cellfs_base::encoding::encode_after;
 use cellfs_base::format;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
@@ -175,7 +176,7 @@ impl TokenService {
         finding: &LinkFinding,
     ) -> CommandResult<()> {
         let key = format!("{}{}", key_prefix(token), self.members.id());
-        let value = postcard::to_extend(finding, vec![format::LINK_TARGETS]);
+        let value = encode_after(vec![format::LINK_TARGETS], finding);
         let value = value.map_err(CommandError::failed)?;
         self.settings.update_here(&key, |_| Ok(Some(value))).await
     }

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 
 use cellfs_base::access::{AccessGrant, AccessRights, TokenTerms};
+use cellfs_base::encoding::encode_after;
 use cellfs_base::format;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::path::VolumePath;
@@ -97,11 +98,11 @@ impl TokenRecord {
             password: self.password,
         };
         let encoded = if later != LaterTerms::default() {
-            postcard::to_extend(&(self, first, later), vec![format::TOKENS])
+            encode_after(vec![format::TOKENS], &(self, first, later))
         } else if first != FirstTerms::default() {
-            postcard::to_extend(&(self, first), vec![FIRST_TERMS_FORMAT])
+            encode_after(vec![FIRST_TERMS_FORMAT], &(self, first))
         } else {
-            postcard::to_extend(self, vec![PLAIN_FORMAT])
+            encode_after(vec![PLAIN_FORMAT], self)
         };
         encoded.unwrap_or_default()
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::config::SshOptions;
+use cellfs_base::encoding::encode_after;
 use cellfs_base::format;
 use cellfs_base::id::NodeId;
 use cellfs_base::ssh_host_key::SshHostKey;
@@ -262,7 +263,7 @@ impl TokenService {
                 token_name: command.token.clone(),
                 token: token.record.hash,
             };
-            let value = postcard::to_extend(&record, vec![format::SSH_KEYS]);
+            let value = encode_after(vec![format::SSH_KEYS], &record);
             let value = Some(value.map_err(CommandError::bug)?);
             report.unreached = self.store_key(&record.key.fingerprint, value).await?;
             report.keys.push(SshKeySummary {

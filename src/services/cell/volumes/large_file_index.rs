@@ -110,7 +110,7 @@ pub enum LocalAvailability {
 struct ManifestHeadLog {
     file: RecordFile<HEAD_BYTES>,
     /// The manifests claiming a SHA-256. Several claims mean that a member lied.
-    known: IndexMap<Sha256, SmallVec<[ManifestHead; 1]>>,
+    known: IndexMap<Sha256, SmallVec<ManifestHead, 1>>,
     /// The keys of `known` that the history may not name, and the count of prunes for which that holds.
     unnamed: Option<(Vec<Sha256>, u64)>,
     /// Manifests whose content matched the SHA-256, as hashed since the node started.

@@ -26,6 +26,10 @@ type ConnectionSetupError = Box<dyn Error + Send + Sync>;
 /// Returns a new client. Blocks, because it reads certificates.
 pub(super) fn new_client() -> Result<Client, ConnectionSetupError> {
     // reqwest takes the provider of the process. An error means that one is installed already.
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, and iroh links it already"
+    )]
     let _ = ring::default_provider().install_default();
     if let Some(path) = std::env::var_os("GIT_SSL_CAINFO") {
         let listed = CertificateDer::pem_file_iter(path)?.collect::<Result<Vec<_>, _>>()?;
@@ -69,6 +73,10 @@ fn builder() -> reqwest::Result<ClientBuilder> {
 }
 
 fn trust_only(listed: Vec<CertificateDer<'static>>) -> Result<ClientConfig, ConnectionSetupError> {
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, and iroh links it already"
+    )]
     let provider = Arc::new(ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(listed.iter().cloned());

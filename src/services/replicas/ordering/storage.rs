@@ -3,6 +3,11 @@
 //! The log and the registers are in memory too. After a start, the registers come from the snapshot until the leader
 //! says how much of the log counts. Threads: the runtime, with disk access on blocking threads.
 
+#![expect(
+    clippy::result_large_err,
+    reason = "openraft prescribes the type of the errors"
+)]
+
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
 use std::io::{self, Cursor};
@@ -48,7 +53,7 @@ async fn on_disk<T: Send + 'static>(
 }
 
 fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(value).map_err(io::Error::other)
+    postcard::to_vec(value).map_err(io::Error::other)
 }
 
 pub(super) fn voter_sets(membership: &VoterMembership) -> VoterSets {

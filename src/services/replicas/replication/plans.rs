@@ -57,7 +57,7 @@ impl<T> KeptResults<T> {
 }
 
 fn hash_of(value: &impl Serialize) -> io::Result<blake3::Hash> {
-    let bytes = postcard::to_stdvec(value).map_err(io::Error::other)?;
+    let bytes = postcard::to_vec(value).map_err(io::Error::other)?;
     Ok(blake3::hash(&bytes))
 }
 

@@ -3,6 +3,7 @@
 //! A preview has its own first byte. A node that does not know the byte forwards the message and
 //! ignores it. The flood proves that a member signed the message. Threads: any; nothing blocks.
 
+use cellfs_base::encoding::encode_after;
 use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_network::peers::ANNOUNCE_BYTES_MAX;
 use cellfs_storage::chunk::patch::PATCHES_BYTES_MAX;
@@ -19,7 +20,7 @@ impl ReplicationService {
     /// Sends the preview of an uncommitted large file to the members.
     pub fn flood_preview(&self, volume: &VolumeName, preview: FilePreview) {
         if let Some(peers) = self.members.peers()
-            && let Ok(payload) = postcard::to_extend(&(volume, preview), vec![KIND_PREVIEW])
+            && let Ok(payload) = encode_after(vec![KIND_PREVIEW], &(volume, preview))
             && let Err(error) = peers.announce(payload)
         {
             tracing::debug!(%volume, %error, "cannot send a preview");

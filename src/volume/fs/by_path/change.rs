@@ -160,7 +160,7 @@ pub(super) fn check_independent<'a>(
         let is_copy = matches!(change.edit, PathEdit::Transfer { is_copy: true, .. });
         // A new directory takes entries from other changes.
         let admits_entries = matches!(change.edit, PathEdit::MakeDirectory(_));
-        let source = Some(&change.path).filter(|_| !is_copy);
+        let source = (!is_copy).then_some(&change.path);
         for path in source.into_iter().chain(change.destination()) {
             let earlier = altered.insert(path.as_bytes(), (path, index, admits_entries));
             if earlier.is_some_and(|(_, other, _)| other != index) {

@@ -449,7 +449,6 @@ fn conflict_copy_renamed_twice_in_a_commit_becomes_regular() {
         let was = get(&f, &copy);
         v.while_quiescent({
             let f = f.clone();
-            let copy = copy.clone();
             move || {
                 for (from, to) in [(&*copy, "same"), ("same", "other")] {
                     let from = RawFolderName::new(ROOT_INO, from.as_bytes());

@@ -171,7 +171,7 @@ impl BulkConnection {
         ready!(Pin::new(&mut *self.tls).poll_flush(cx))?;
         let sent = &self.traffic.sent;
         sent.fetch_add(self.out.len() as u64, Ordering::Relaxed);
-        self.out.truncate(0);
+        self.out.clear();
         self.out.extend_from_slice(&[0; HEAD_BYTES]);
         self.out_at = 0;
         self.is_frame_ready = false;

@@ -79,8 +79,7 @@ mod tests {
         };
         let copy = |from: &ObjectCatalog, to: &ObjectCatalog, void: &VoidDeletions| {
             let bytes =
-                postcard::to_stdvec(&from.page_after(FeedCursor::default()).unwrap().entries)
-                    .unwrap();
+                postcard::to_vec(&from.page_after(FeedCursor::default()).unwrap().entries).unwrap();
             to.merge(postcard::from_bytes(&bytes).unwrap(), void)
                 .unwrap();
         };

@@ -63,7 +63,7 @@ fn manifest_response(pieces: usize) -> (Sha256, Vec<u8>) {
 fn longest_request_fits_the_limit() {
     let volume: VolumeName = "v".repeat(VOLUME_NAME_BYTES_MAX).parse().unwrap();
     let id = Cid::File([7; 32]);
-    let body = postcard::to_stdvec(&FindRequest { volume, id }).unwrap();
+    let body = postcard::to_vec(&FindRequest { volume, id }).unwrap();
     assert!(body.len() < FindRequest::BYTES_MAX, "{}", body.len());
     for n in 0..body.len() {
         assert!(postcard::from_bytes::<FindRequest>(&body[..n]).is_err());

@@ -313,7 +313,7 @@ fn convert_version_1(bytes: &[u8]) -> Option<Vec<u8>> {
         };
         rules.insert(path, *sign == b'+');
     }
-    postcard::to_stdvec(&rules).ok()
+    postcard::to_vec(&rules).ok()
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ mod tests {
         };
         assert_answer_bytes::<CopyRequest<bool>>(true, &[&[1]]);
         assert_answer_bytes::<CopyRequest<CopyStatus>>(status, &[&[1, 9, 8]]);
-        let served = |answer| postcard::to_stdvec(&answer).unwrap();
+        let served = |answer| postcard::to_vec(&answer).unwrap();
         assert_eq!(served(CopyAnswer::Flag(false)), [0]);
         assert_eq!(served(CopyAnswer::Status(status)), [1, 9, 8]);
     }
@@ -123,7 +123,7 @@ mod tests {
         let file = (name.parse().unwrap(), Oid::from([7; 20]));
         let request = CopyRequest::<bool>::new(&file, u64::MAX, CopyRequestKind::Status);
         assert_eq!(
-            postcard::to_stdvec(&request).unwrap().len(),
+            postcard::to_vec(&request).unwrap().len(),
             CopyRequest::<bool>::BYTES_MAX
         );
         let status = CopyStatus {
@@ -132,7 +132,7 @@ mod tests {
             stored: u64::MAX,
         };
         assert_eq!(
-            postcard::to_stdvec(&status).unwrap().len(),
+            postcard::to_vec(&status).unwrap().len(),
             CopyRequest::<bool>::ANSWER_BYTES_MAX
         );
     }

@@ -162,7 +162,7 @@ fn a_call_changes_nothing_if_the_revocation_is_later_or_the_caller_has_had_its_s
         assert!(log.list_unheard(0).is_empty());
 
         // A revocation of a bystander contests nothing.
-        let mut log = informed.clone();
+        let mut log = informed;
         scene.call(&mut log, thief, &[&scene.forget(thief, &scene.other, 0)], 0);
         assert!(log.may_write(scene.other.node()) && log.list_disputes().is_empty());
     }
