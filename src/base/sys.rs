@@ -70,13 +70,20 @@ pub fn release_free_memory() {
     };
 }
 
-/// Makes the allocator give large free blocks back at once. By default glibc raises both limits with the largest block
-/// that was ever freed, and each of its arenas then keeps up to 64 MiB, which [`release_free_memory`] does not reach.
+/// Keeps the allocator from holding much free memory. Call it before most threads start.
 pub fn limit_free_memory() {
     #[cfg(target_env = "gnu")]
-    for limit in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
+    for (limit, value) in [
+        // By default glibc raises these two limits with the largest block that was ever freed, and each of its
+        // arenas then keeps up to 64 MiB, which `release_free_memory` does not reach.
+        (libc::M_MMAP_THRESHOLD, 2 << 20),
+        (libc::M_TRIM_THRESHOLD, 2 << 20),
+        // A thread can reuse only the free memory of its own arena. With the default of eight arenas for each core,
+        // a long `git add` takes half as much memory again.
+        (libc::M_ARENA_MAX, 2),
+    ] {
         // SAFETY: the call takes integers, and other threads see either the old or the new limit.
-        unsafe { libc::mallopt(limit, 2 << 20) };
+        unsafe { libc::mallopt(limit, value) };
     }
 }
 

@@ -12,7 +12,6 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cellfs_base::event_helper::RECOGNIZED;
@@ -22,14 +21,13 @@ use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::{
     InodeStat, RawFolderName, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs,
 };
-use cellfs_volume::inodes::entry_class::EntryClass;
 use cellfs_volume::inodes::locks::LockFamily;
 use fuser::{
-    Errno, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, KernelConfig,
-    LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCopyFileRange,
-    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek,
-    ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, TimeOrNow, Whence,
-    WriteFlags, XattrFlags,
+    Errno, FallocateFlags, FileHandle, FileType, Filesystem, INodeNo, KernelConfig, LockOwner,
+    LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, TimeOrNow, Whence, WriteFlags,
+    XattrFlags,
 };
 
 use self::locks::{KernelLock, LockReply};
@@ -38,6 +36,7 @@ mod attributes;
 mod backing;
 mod busy_poll;
 mod capabilities;
+mod copy;
 mod covered;
 mod dead_binds;
 mod events;
@@ -72,7 +71,6 @@ mod turns;
 mod wait;
 mod write;
 
-use open::writes;
 use reply::{GENERATION, attr, caller, fail, ns, reply_attr, reply_empty, reply_xattr};
 use request_guard::RELEASE;
 use requester::RequestingThread;
@@ -85,9 +83,6 @@ pub use resume::devices;
 
 /// Cache lifetime of entries that are invalidated explicitly.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
-
-/// The most that one `copy_file_range` copies, as on a kernel that counts the bytes in 32 bits.
-const COPIED_BYTES_MAX: u64 = 0xffff_f000;
 
 /// Implements the FUSE operations for a mount. See the module documentation.
 #[derive(Debug, Clone)]
@@ -594,19 +589,7 @@ impl Filesystem for FuseAdapter {
         if fh.0 == HELPER_HANDLE {
             return reply.ok();
         }
-        self.fs.unlock_handle(ino.0, fh.0);
-        self.shared.lock_owners.forget_handle(fh.0);
-        self.shared.mappable.note_release(ino.0, fh);
-        let kind = handle::kind_of(fh.0);
-        // A handle from `create` counts as a writer regardless of the flags.
-        let write = writes(flags) || kind == open::CREATED_HANDLE;
-        if kind == open::PREFILLED_HANDLE {
-            self.invalidate_attributes(ino.0);
-        }
-        if kind == backing::PASSTHROUGH_HANDLE {
-            self.shared.backings.release(ino.0);
-        }
-        self.fs.release_handle(ino.0, fh.0, write);
+        self.release_handle(ino, fh, flags);
         reply.ok();
     }
 
@@ -638,17 +621,7 @@ impl Filesystem for FuseAdapter {
 
     fn opendir(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let _guard = self.begin_request("opendir");
-        let fh = 1 + self.shared.handles.fetch_add(1, Ordering::Relaxed);
-        if self.fs.is_ordered(ino.0) {
-            return reply.opened(FileHandle(fh), FopenFlags::empty());
-        }
-        if self.is_access_due(ino.0, flags, EntryClass::Directory) {
-            // Without its cached listing the kernel has to ask, which shows the read to the node.
-            let fh = FileHandle(fh | open::RECORDS_ACCESS);
-            return reply.opened(fh, FopenFlags::FOPEN_CACHE_DIR);
-        }
-        let flags = FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE;
-        reply.opened(FileHandle(fh), flags);
+        self.serve_opendir(ino, flags, reply);
     }
 
     fn releasedir(
@@ -782,24 +755,15 @@ impl Filesystem for FuseAdapter {
         reply: ReplyCopyFileRange,
     ) {
         let _guard = self.begin_request("copy_file_range");
-        let from = ino_in.0;
-        let to = ino_out.0;
-        let len = len.min(COPIED_BYTES_MAX);
-        let ends_ids = req.uid() != Some(0);
-        let waits = self.fs.may_need_fetch(to)
-            || self.fs.may_need_fetch(from)
-            || self.fs.copy_needs_check(from);
-        let thread = RequestingThread::interruptible(req.pid());
-        self.run_under_lease(thread, to, waits, move |this, admitted| {
-            let allowed = admitted.and_then(|()| this.end_privileges(to, ends_ids));
-            match allowed.and_then(|()| {
-                this.fs
-                    .copy_range(from, fh_in.0, offset_in, to, offset_out, len)
-            }) {
-                Ok(n) => reply.copied(n.into()),
-                Err(e) => reply.error(fail("copy_file_range", to, &e)),
-            }
-        });
+        let request = copy::CopyRequest {
+            from: ino_in.0,
+            handle: fh_in.0,
+            offset_in,
+            to: ino_out.0,
+            offset_out,
+            len,
+        };
+        self.serve_copy(req, request, reply);
     }
 
     fn ioctl(

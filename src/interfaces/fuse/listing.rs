@@ -1,20 +1,39 @@
-//! Fills the replies to `readdir` and `readdirplus` from the listing of an open directory.
+//! Opens directories, and fills the replies to `readdir` and `readdirplus` from their listings.
 //!
 //! Invariant: each entry of a `readdirplus` reply counts as one lookup. Threads: the adapter's.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use cellfs_base::sync::lock;
 use cellfs_volume::fs::{FsResult, ReaddirEntry};
-use fuser::{FileType, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
+use cellfs_volume::inodes::entry_class::EntryClass;
+use fuser::{
+    FileHandle, FileType, FopenFlags, INodeNo, OpenFlags, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyOpen,
+};
 
 use super::open::RECORDS_ACCESS;
 use super::reply::{GENERATION, attr, fail, file_type};
 use super::{FOREVER, FuseAdapter};
 
 impl FuseAdapter {
+    pub(super) fn serve_opendir(&self, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        let fh = 1 + self.shared.handles.fetch_add(1, Ordering::Relaxed);
+        if self.fs.is_ordered(ino.0) {
+            return reply.opened(FileHandle(fh), FopenFlags::empty());
+        }
+        if self.is_access_due(ino.0, flags, EntryClass::Directory) {
+            // Without its cached listing the kernel has to ask, which shows the read to the node.
+            let fh = FileHandle(fh | RECORDS_ACCESS);
+            return reply.opened(fh, FopenFlags::FOPEN_CACHE_DIR);
+        }
+        let flags = FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE;
+        reply.opened(FileHandle(fh), flags);
+    }
+
     /// Returns the listing for a directory handle. Reading from offset 0 refreshes the listing.
     fn listing(&self, ino: u64, fh: u64, offset: u64) -> FsResult<Arc<Vec<ReaddirEntry>>> {
         let lock = || lock(&self.shared.listings);

@@ -1,4 +1,4 @@
-//! Translates the file system's open mode into a FUSE reply.
+//! Translates the file system's open mode into a FUSE reply, and releases the handle.
 //!
 //! Invariant: every successful open reply matches a handle counted by [`VolumeFs`]. Threads: the
 //! FUSE workers and the threads of deferred requests.
@@ -14,11 +14,11 @@ use cellfs_volume::local::is_local_inode;
 use fuser::{Errno, ReplyCreate};
 use fuser::{FileHandle, FopenFlags, INodeNo, OpenFlags, ReplyOpen};
 
-use super::FuseAdapter;
 use super::ordered::NameWait;
 use super::reply::fail;
 use super::reply::{GENERATION, attr, cache_time, name_cache_time};
 use super::requester::RequestingThread;
+use super::{FuseAdapter, backing, handle};
 
 /// The handle from `create`.
 pub(super) const CREATED_HANDLE: u64 = 1;
@@ -66,6 +66,22 @@ impl FuseAdapter {
         if self.is_access_due(ino, flags, EntryClass::NonDirectory) {
             self.fs.record_access(ino);
         }
+    }
+
+    pub(super) fn release_handle(&self, ino: INodeNo, fh: FileHandle, flags: OpenFlags) {
+        self.fs.unlock_handle(ino.0, fh.0);
+        self.shared.lock_owners.forget_handle(fh.0);
+        self.shared.mappable.note_release(ino.0, fh);
+        let kind = handle::kind_of(fh.0);
+        // A handle from `create` counts as a writer regardless of the flags.
+        let write = writes(flags) || kind == CREATED_HANDLE;
+        if kind == PREFILLED_HANDLE {
+            self.invalidate_attributes(ino.0);
+        }
+        if kind == backing::PASSTHROUGH_HANDLE {
+            self.shared.backings.release(ino.0);
+        }
+        self.fs.release_handle(ino.0, fh.0, write);
     }
 
     pub(super) fn serve_open(&self, thread: u32, ino: u64, flags: OpenFlags, reply: ReplyOpen) {
