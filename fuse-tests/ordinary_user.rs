@@ -278,3 +278,27 @@ fn a_restart_keeps_mounts_open_files_and_working_directories() {
     user.cellfs(&["umount", "--all"]);
     assert!(mounts(&first).is_empty());
 }
+
+#[needs::fuse]
+#[needs::programs("fincore")]
+#[test]
+fn a_file_that_an_ordinary_user_has_read_is_cached_only_once() {
+    as_ordinary_user(|| {
+        const FILM_BYTES: usize = 64 << 20;
+        let lab = TestCluster::new();
+        let node = lab.first("a");
+        let film = testkit::noise(1, FILM_BYTES);
+        node.write("film", &film);
+        node.cli(&["sync"]);
+        let node = node.stop().start();
+        assert!(fs::read(node.at("film")).unwrap() == film);
+
+        let count =
+            "fincore --bytes --noheadings --output RES volumes/cell/chunks/containers/*.data";
+        let cached = harness::shell::sh(node.state(), count);
+        assert!(
+            cached.trim().parse::<usize>().unwrap() < FILM_BYTES / 2,
+            "{cached}"
+        );
+    });
+}

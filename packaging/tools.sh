@@ -15,6 +15,7 @@ TEST_PACKAGES+=(borgbackup lmdb-utils mercurial python3-plyvel rocksdb-tools sub
 TEST_PACKAGES+=(trash-cli)
 # Ubuntu's package of Chromium would install the service snapd.
 has chromium || grep -qsi '^ID.*ubuntu' /etc/os-release || TEST_PACKAGES+=(chromium)
+has fincore || TEST_PACKAGES+=(util-linux-extra)
 LINT_PACKAGES=(python3 python3-venv)
 has shellcheck || LINT_PACKAGES+=(shellcheck)
 

@@ -755,7 +755,7 @@ impl Filesystem for FuseAdapter {
         reply: ReplyCopyFileRange,
     ) {
         let _guard = self.begin_request("copy_file_range");
-        let request = copy::CopyRequest {
+        let request = copy::RangeCopyRequest {
             from: ino_in.0,
             handle: fh_in.0,
             offset_in,

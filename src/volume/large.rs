@@ -26,6 +26,7 @@ pub mod large_file_list;
 mod local_reader;
 pub(crate) mod packed;
 pub(crate) mod preview_source;
+pub(crate) mod read_pages;
 pub(crate) mod retained;
 mod storing;
 pub(crate) mod whole_read;
@@ -142,6 +143,7 @@ pub(crate) struct OpenLargeFile {
     /// The container, if complete and matching the manifest. Cleared before the container is
     /// removed.
     file: RwLock<Option<File>>,
+    dropped: read_pages::DroppedSections,
 }
 
 /// The large files of one volume. See the module documentation.
@@ -569,6 +571,7 @@ impl LargeFiles {
         let bytes = self.repo.get(id, ObjectKind::Blob)?;
         let head = manifest::parse_head(&bytes).map_err(|e| malformed(*id, e))?;
         let k = Arc::new(OpenLargeFile {
+            dropped: read_pages::DroppedSections::default(),
             id: *id,
             head,
             file: RwLock::default(),

@@ -11,7 +11,7 @@ const COPIED_BYTES_MAX: u64 = 0xffff_f000;
 
 /// The fields of a request to copy.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CopyRequest {
+pub(super) struct RangeCopyRequest {
     pub(super) from: u64,
     /// The handle of the source.
     pub(super) handle: u64,
@@ -25,10 +25,10 @@ impl FuseAdapter {
     pub(super) fn serve_copy(
         &self,
         req: &Request,
-        request: CopyRequest,
+        request: RangeCopyRequest,
         reply: ReplyCopyFileRange,
     ) {
-        let CopyRequest {
+        let RangeCopyRequest {
             from,
             handle,
             offset_in,

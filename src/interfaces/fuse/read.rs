@@ -37,6 +37,11 @@ impl FuseAdapter {
                     .failed_reads
                     .note_success(thread, ino, offset, size);
                 reply.data(&bytes);
+                // With passthrough, the next reader will get the container's pages.
+                if !this.shared.backings.is_supported(ino) {
+                    let read = offset..offset + bytes.len() as u64;
+                    let _only_advice = this.fs.drop_pages_behind(ino, &read);
+                }
             }
             Err(e) => {
                 this.shared.failed_reads.note_failure(thread, ino, offset);

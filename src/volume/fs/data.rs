@@ -20,6 +20,7 @@ use crate::inodes::overlay_file::OverlayFile;
 use crate::journal::JournalPatch;
 use crate::large::container_check::AbsentChunks;
 use crate::large::in_place::in_place_bytes_min;
+use crate::large::read_pages::find_passed_section;
 
 /// The bytes of a file that a call may change.
 #[derive(Clone, Debug)]
@@ -69,6 +70,23 @@ impl VolumeFs {
             mask.apply(at, &mut bytes);
         }
         Ok(bytes)
+    }
+
+    /// Frees the node's cached copy of what lies behind a read whose bytes the kernel caches for the folder.
+    ///
+    /// # Errors
+    /// Fails if the manifest of a large file cannot be read.
+    pub fn drop_pages_behind(&self, ino: InodeNumber, read: &Range<u64>) -> FsResult<()> {
+        let Some(section) = find_passed_section(read) else {
+            return Ok(());
+        };
+        let content = self.volume.lock().inode(ino)?.data.clone();
+        match content {
+            InodeContent::Blob {
+                id, chunked: true, ..
+            } => self.volume.large_files().drop_section(&id, section),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether a change of the file would wait for a peer's commit.
