@@ -92,7 +92,7 @@ build_programs() {
     mkdir "$built"
     cargo test --locked --workspace --no-run --message-format json-render-diagnostics >"$scratch/build.json"
     for name in fuse integration; do
-        ln -s "$(sed -n "s|.*\"executable\":\"\([^\"]*/deps/$name-[^\"]*\)\".*|\1|p" "$scratch/build.json")" "$built/$name"
+        ln -s "$(sed -n "s|.*\"executable\":\"\([^\"]*/$name-[^\"]*\)\".*|\1|p" "$scratch/build.json")" "$built/$name"
     done
     ln -s "$(target_directory)/debug/cellfs" "$built/cellfs"
 }
