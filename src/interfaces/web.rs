@@ -91,6 +91,8 @@ pub struct WebGateway {
     decoder_slots: Arc<Semaphore>,
     /// A page can hold several versions of a file, or a long history.
     page_queue: Arc<WorkQueue<128>>,
+    /// An overview counts the conflicts. It may also wait for other nodes, which must not hold up other pages.
+    overview_queue: Arc<WorkQueue<128>>,
     events: Arc<EventService>,
     tokens: Arc<TokenService>,
     sessions: Arc<SessionTable>,
@@ -121,6 +123,7 @@ impl WebGateway {
             guests: services.guests.clone(),
             archive_slots: Arc::default(),
             page_queue: Arc::default(),
+            overview_queue: Arc::default(),
             decoder_slots: Arc::new(Semaphore::new(decoder::DECODERS_MAX)),
             events: services.cell.events.clone(),
             tokens: services.cell.tokens.clone(),

@@ -127,11 +127,12 @@ async fn show_page(request: &PageRequest, page: &str) -> PageResult<PageView> {
         request.gateway.files.await_receipt(Some(&volume)).await?;
     }
 
-    // The pages about the cell are cheap, and may wait for other nodes.
+    // The other pages about the cell are cheap, and may wait for other nodes.
     let _turn = match page {
         "files" | "edit" | "history" | "change" | "deleted" | "restore" | "conflicts" => {
             Some(request.gateway.page_queue.enter().await)
         }
+        "overview" => Some(request.gateway.overview_queue.enter().await),
         _ => None,
     };
     match page {

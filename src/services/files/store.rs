@@ -13,6 +13,7 @@ use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
 use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::id::LeaseId;
 use cellfs_base::id::{NodeId, VolumeName};
+use cellfs_base::interrupt;
 use cellfs_base::memory::WorkQueue;
 use cellfs_base::path::VolumePath;
 use cellfs_volume::Volume;
@@ -25,6 +26,7 @@ use futures::future::BoxFuture;
 use tempfile::{NamedTempFile, TempPath};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::backend::FilesBackend;
 use super::error::{FilesError, FilesResult};
@@ -159,11 +161,16 @@ impl FilesStore {
             .await
     }
 
-    /// Like [`Self::on_disk`], for a read.
+    /// Like [`Self::on_disk`], for a read, which is interrupted when its client goes.
     pub(super) async fn read_on_disk<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> FilesResult<T> + Send + 'static,
     ) -> FilesResult<T> {
+        let dropped = CancellationToken::new();
+        let _on_drop = dropped.clone().drop_guard();
+        let work = move |store: &Self| {
+            interrupt::with_check(move || dropped.is_cancelled(), || work(store))
+        };
         self.run_in_turn(self.queues.reads.enter().await, work)
             .await
     }

@@ -5,8 +5,10 @@
 //! directory on the current path.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::rc::Rc;
 
+use cellfs_base::interrupt;
 use cellfs_base::listing::{ListingPage, ListingQuery, PageEntry};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
@@ -15,6 +17,7 @@ use cellfs_model::history::snapshot::SnapshotDirId;
 use super::read::PathReader;
 use super::{PathResult, is_reserved};
 use crate::CloneFilter;
+use crate::error::VolumeError;
 
 /// The fewest names per scan of a directory, so that hidden names cause few scans.
 const BATCH_MIN: usize = 1000;
@@ -39,7 +42,7 @@ impl PathReader {
     /// Returns a page of the directory `dir` at `path`.
     ///
     /// # Errors
-    /// Fails if the state cannot be read.
+    /// Fails if the state cannot be read, or if the client has gone.
     pub fn list(
         &self,
         path: &VolumePath,
@@ -65,6 +68,10 @@ impl PathReader {
         };
         let mut steps = BTreeMap::from([(Vec::new(), ListingStep::Scan(Rc::new(top), Vec::new()))]);
         while let Some((key, step)) = steps.pop_first() {
+            if interrupt::is_requested() {
+                let interrupted = io::Error::from(io::ErrorKind::Interrupted);
+                return Err(VolumeError::from(interrupted).into());
+            }
             let (dir, name) = match step {
                 ListingStep::Scan(dir, last) => {
                     steps.extend(self.scan(&dir, &last, query)?);
