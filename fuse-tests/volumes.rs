@@ -169,6 +169,9 @@ fn a_removal_spares_what_only_one_node_can_see() {
     a.cli(&["volume", "create", "witness"]);
     a.cli(&["volume", "remove", "witness", "--yes"]);
     wait_until_freed(&b, "witness");
+    // Each opening of the volume reports the file, so the node has not begun to delete the volume.
+    let log = fs::read_to_string(lab.path("n2.log")).unwrap();
+    assert!(log.matches("aside/1-1").count() <= 1, "{log}");
     for volume in ["ignoring", "uploading", "aside"] {
         assert!(
             b.cli(&["status"])

@@ -307,7 +307,7 @@ impl VolumeRemover {
         let uploads = volume.recent_uploads();
         let has_own_files = |volume: &Volume| {
             !volume.local().is_empty()
-                || volume.kept_aside().is_some()
+                || !volume.list_unsearched_dirs().is_empty()
                 || !cellfs_volume::ordered::set_aside::list(volume.dir()).is_empty()
                 || volume.recent_uploads() != uploads
         };
