@@ -155,6 +155,24 @@ fn commands_that_give_content_up_name_all_of_it() {
 
 #[needs::fuse]
 #[test]
+fn a_forced_departure_names_a_file_that_is_set_aside_and_still_open() {
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    let _b = join(&lab, &a, "b", "all");
+    let aside = a.state().join("volumes/cell/aside");
+    let stopped = a.stop();
+    // The node does not examine a file while a program writes it.
+    fs::create_dir(&aside).expect("created");
+    let _writer = fs::File::create(aside.join("1-1")).expect("created");
+    let a = stopped.start();
+
+    let said = messages(&a.try_cli(&["leave", "--force"]));
+    let expected = format!("the files that were set aside in {}", aside.display());
+    assert!(said.contains(&expected), "{said}");
+}
+
+#[needs::fuse]
+#[test]
 fn cached_copy_is_kept_once_it_is_the_last() {
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");

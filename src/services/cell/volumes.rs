@@ -459,8 +459,8 @@ impl VolumeService {
                 )
             } else {
                 format!(
-                    "it is in use, comes from a backup, or has later changes, ignored files or uploads. \
-                     Copy what you need, then run: cellfs volume remove {name}"
+                    "it is in use, comes from a backup, or has later changes, local paths, uploads or files that \
+                     were set aside. Copy what you need, then run: cellfs volume remove {name}"
                 )
             };
             format!(

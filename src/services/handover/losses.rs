@@ -45,15 +45,25 @@ pub(crate) struct LossFinder {
 }
 
 /// Names what never leaves a node. Blocking.
-fn describe_local_paths(volume: &Volume, name: &VolumeName) -> Option<String> {
-    let local = volume.local_entries().map_or(0, |entries| entries.len());
-    let count = local
-        + volume.kept_aside().map_or(0, |(_, count)| count)
-        + cellfs_volume::ordered::set_aside::list(volume.dir()).len();
-    (count > 0).then(|| {
+fn describe_own_files(volume: &Volume, name: &VolumeName) -> Vec<String> {
+    let mut lines = Vec::new();
+    let count = volume.local_entries().map_or(0, |entries| entries.len());
+    if count > 0 {
         let paths = format_count(count as u64, "local path", "local paths");
-        format!("volume {name}: no other member gets its {paths}; `cellfs volume export` copies them out")
-    })
+        lines.push(format!(
+            "volume {name}: no other member gets its {paths}; `cellfs volume export` copies them out"
+        ));
+    }
+
+    let mut dirs = volume.list_unsearched_dirs();
+    dirs.extend(cellfs_volume::ordered::set_aside::list(volume.dir()));
+    for dir in dirs {
+        lines.push(format!(
+            "volume {name}: no other member gets the files that were set aside in {}; copy what you need",
+            dir.display()
+        ));
+    }
+    lines
 }
 
 impl LossFinder {
@@ -385,9 +395,9 @@ impl LossFinder {
                 for item in lost {
                     report.add(|| item.describe(&volume, &name));
                 }
-                report
-                    .doubts
-                    .extend(describe_local_paths(&volume, &name).filter(|_| is_own));
+                if is_own {
+                    report.doubts.extend(describe_own_files(&volume, &name));
+                }
                 Ok(report)
             };
             report = self.blocking(describe).await?;
