@@ -133,6 +133,14 @@ fn seeds_reach_every_kind_of_step_and_can_be_replayed() {
 
 /// Lists of steps that once broke a property, each with a seed whose thresholds and schedule showed it.
 const FORMER_VIOLATIONS: &[(u64, &str)] = &[
+    // An undo goes back to content that blocks a purge, because a node that was cut off has saved it again.
+    (
+        43_088,
+        "join n2 share; join n3 share; settle; keep n3 none; keep n1 none; write n2 a/2 large; settle; \
+         run-only n3; read-absent n3; relink-and-crash n3; use-store n3; race n3 cut; settle; write n1 a/2 small; \
+         write n1 a/1 large; settle; cut-off n2; write n3 a/2 small; save-unchanged n2 a/2; purge n3 a/2 before; \
+         settle; lock-paths n1 cut; undo n1 a/2 latest",
+    ),
     // The log failed after a purge had removed the inputs of an earlier merge.
     (
         42_174,

@@ -70,6 +70,18 @@ fn make_mistake(
     Ok(versions.get(file).copied().filter(|_| is_certain))
 }
 
+/// Returns whether a purge tells the user that it waits for a decision on this content, which another node has saved
+/// again before it knew of the purge. Until that decision, the content is an ordinary version.
+fn is_reported_as_staying(cell: &Cell, node: Node, content: ContentId) -> bool {
+    let report = cell.run(node, &["purge", "--json"]).json();
+    let purges = items(&report["purges"]).iter();
+    let unlisted = purges.flat_map(|purge| items(&purge["unlisted"]));
+    unlisted
+        .filter(|version| version["state"] == "held")
+        .filter_map(|version| version["bytes"].as_u64())
+        .any(|length| cell.ledger.contents.find_by_length(length) == Some(content))
+}
+
 /// What an undo has said, and what the folder has shown around it.
 struct UndoOutcome {
     reply: Reply,
@@ -110,6 +122,7 @@ impl UndoOutcome {
         let is_purged = |content| {
             let mut purges = cell.ledger.purges.iter();
             purges.any(|purge| purge.must_vanish.contains(content))
+                && !is_reported_as_staying(cell, node, *content)
         };
         for path in self.list_changed(cell, node) {
             let old = self.before.get(path);
