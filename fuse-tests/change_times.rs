@@ -5,7 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use harness::shell::sh;
-use harness::{SOON, TestCluster, wait_converged};
+use harness::{SOON, TestCluster, wait_converged, wait_until};
+use testkit::noise;
 
 const FILES: &str = "edited older-copy private renamed same-time";
 
@@ -58,4 +59,56 @@ fn an_incremental_backup_takes_the_changes_that_arrive_late() {
     laptop.write("d/other", "new");
     desk.wait_for("d/other", "new");
     assert_eq!(read_time().unwrap(), before);
+}
+
+#[needs::fuse]
+#[test]
+fn a_change_that_has_waited_for_a_large_file_counts_from_its_appearance() {
+    let lab = TestCluster::new();
+    let [desk, laptop]: [_; 2] = lab.cell(2).try_into().expect("two");
+    let commit = "git add .; git -c user.name=Me -c user.email=me@example.invalid commit -qm work";
+    sh(
+        laptop.dir(),
+        &format!("git init -q d; cd d; echo old >notes; {commit}"),
+    );
+    wait_converged(&[&desk, &laptop], "cell", SOON);
+
+    desk.cli(&["node", "rate", "--download", "100K", "--limit-local"]);
+    laptop.cli(&["node", "pause"]);
+    laptop.write("d/film", noise(1, 12 << 20));
+    sh(&laptop.at("d"), &format!("echo new >notes; {commit}"));
+    laptop.wait_committed();
+    laptop.cli(&["node", "resume"]);
+    wait_until(
+        SOON,
+        || desk.cell().view == laptop.cell().view,
+        || desk.log(),
+    );
+    // A change that appears within a second counts from its arrival.
+    std::thread::sleep(Duration::from_millis(1100));
+    let mark = lab.path("mark");
+    fs::write(&mark, "").unwrap();
+    assert_eq!(fs::read_to_string(desk.at("d/notes")).unwrap(), "old\n");
+    // The kernel dates files by a coarse clock.
+    std::thread::sleep(Duration::from_millis(20));
+
+    desk.cli(&["node", "rate", "--download", "none"]);
+    desk.wait_for("d/notes", "new\n");
+    let find = format!("find d/notes -cnewer {}", mark.display());
+    assert_eq!(sh(desk.dir(), &find).trim(), "d/notes");
+    let desk = desk.stop().start();
+    assert_eq!(sh(desk.dir(), &find).trim(), "d/notes");
+}
+
+#[needs::fuse]
+#[test]
+fn a_modification_time_in_the_future_does_not_become_the_change_time() {
+    let lab = TestCluster::new();
+    let [desk, laptop]: [_; 2] = lab.cell(2).try_into().expect("two");
+    sh(laptop.dir(), "echo text >file; touch -d 2200-01-01 file");
+    wait_converged(&[&desk, &laptop], "cell", SOON);
+    for node in [desk, laptop] {
+        let file = fs::metadata(node.at("file")).unwrap();
+        assert!(file.ctime() < file.mtime(), "{}", node.name());
+    }
 }

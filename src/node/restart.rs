@@ -30,6 +30,7 @@ use cellfs_control::restart::{CHECKS_SETTINGS, TAKES_OVER};
 use cellfs_interfaces::fuse::{FuseMount, MountRestartState, devices};
 use cellfs_services::copies::keep::rules::PinRules;
 use cellfs_services::copies::promises::book::PromiseBook;
+use cellfs_services::retention::clocks::SaveOccasion;
 use cellfs_services::volumes::MountedFolders as _;
 use cellfs_services::volumes::content_disk::ContentDisk;
 use cellfs_volume::Volume;
@@ -342,6 +343,8 @@ impl NodeInner {
                 .hint("cellfs status")
             })?);
         }
+
+        self.retention.clocks.save_times(SaveOccasion::Shutdown);
 
         // Pausing can take long, and a promise or a pin made meanwhile converts its file.
         check_files()?;

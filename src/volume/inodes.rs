@@ -19,6 +19,7 @@ pub(crate) mod idle_inodes;
 pub mod index_form;
 pub mod inode;
 pub mod inode_table;
+pub(crate) mod late_commits;
 pub mod locks;
 pub(crate) mod mounts;
 pub mod name_change;

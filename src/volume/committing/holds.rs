@@ -40,6 +40,8 @@ use crate::history::view::View;
 use crate::history::writer::CommitWriter;
 use crate::inodes::hold_table::{FileFallback, HoldTable, ShownView};
 use crate::inodes::inode::InodeNumber;
+use crate::inodes::inode_table::InodeTable;
+use crate::inodes::late_commits::LateCommits;
 use crate::inodes::mounts::MountRegistry;
 use crate::inodes::shared_table::SharedInodeTable;
 use crate::large::LargeFiles;
@@ -290,6 +292,25 @@ impl FolderHolds {
         let contents = self.current().contents(is_needed).into_iter();
         let large = contents.filter(|(kind, _)| *kind == FileKind::Large);
         large.map(|(_, head)| head).collect()
+    }
+
+    /// Dates the changes that the view `held` has kept back until now. Returns the new list of late commits, if it has
+    /// changed. The inodes must not have followed the table's view yet.
+    pub(super) fn note_release(&self, table: &mut InodeTable, held: &View) -> Option<LateCommits> {
+        match table.note_late_changes(&self.store, held) {
+            Ok(has_changed) => has_changed.then(|| table.late_commits.clone()),
+            Err(error) => {
+                tracing::warn!(volume = %self.store.name, %error, "cannot give delayed files a new change time");
+                None
+            }
+        }
+    }
+
+    /// Call without the lock.
+    pub(super) fn save_late_commits(&self, commits: &LateCommits) {
+        if let Err(error) = commits.write(&self.store.dir) {
+            tracing::warn!(volume = %self.store.name, %error, "cannot save the change times of delayed files");
+        }
     }
 
     /// Takes up the holds of the previous process. The worker must not run yet.

@@ -82,6 +82,7 @@ impl VolumeWorker<'_> {
         change: ViewChange,
     ) -> VolumeResult<()> {
         let volume = self.volume;
+        let was_held = table.holds.unheld.is_some();
         let before = match change.next {
             NextView::Shared(views) => table.swap_views(views),
             NextView::Proposed {
@@ -93,6 +94,8 @@ impl VolumeWorker<'_> {
             NextView::Shown(shown) => table.show(shown),
             NextView::Recovered { before } => before,
         };
+
+        let late_commits = was_held.then(|| volume.holds().note_release(&mut table, &before));
 
         let (from, origin) = match table.unreconciled_since.take() {
             Some(earlier) => (earlier, Some(ChangeOrigin::Elsewhere)),
@@ -116,6 +119,9 @@ impl VolumeWorker<'_> {
         }
         volume.invalidate_mounts(None, stale);
         self.note_holds();
+        if let Some(late_commits) = late_commits.flatten() {
+            volume.holds().save_late_commits(&late_commits);
+        }
         let warning = reconciled.as_ref().err().map(|error| {
             format!("the folder does not show the latest changes yet, and the node keeps trying: {error}")
         });

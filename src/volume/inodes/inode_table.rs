@@ -25,6 +25,7 @@ use super::forgotten::{ForgottenInode, ForgottenInodes};
 use super::growth_checks::GrowthChecks;
 use super::hold_table::HoldTable;
 use super::inode::{ChildEntry, InodeContent, InodeMap, InodeNumber, ROOT_INO, VolumeInode};
+use super::late_commits::LateCommits;
 use super::name_change::NameChange;
 use super::overlay_file::OverlayFile;
 use super::preview_table::PreviewTable;
@@ -104,6 +105,7 @@ pub struct InodeTable {
     /// What the folders show: the shared view, the commits that wait for the voters, and the holds.
     pub view: View,
     pub(crate) holds: HoldTable,
+    pub(crate) late_commits: LateCommits,
     /// Inodes by number.
     pub inodes: InodeMap,
     /// The inode for a file id, while the inode is bound or can be rebound.
@@ -157,6 +159,7 @@ impl InodeTable {
         let mut table = Self {
             view,
             holds: HoldTable::default(),
+            late_commits: LateCommits::default(),
             inodes: InodeMap::default(),
             by_id: HashMap::new(),
             uncommitted: UncommittedWrites::default(),

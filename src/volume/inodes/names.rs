@@ -14,7 +14,7 @@ use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::manifest;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
-use super::change_times::CountedCommits;
+use super::change_times::{CountedCommits, bound_from_mtime};
 use super::index_form::IndexForm;
 use super::inode::{
     ChildEntry, InodeAttr, InodeContent, InodeNumber, OtherName, ROOT_INO, SubdirCount,
@@ -95,7 +95,7 @@ impl InodeTable {
             i.attr.mtime = f.mtime.map_or(i.attr.mtime, |m| m.value);
             i.attr.uid = f.owner();
             i.attr.gid = f.group();
-            i.attr.ctime = i.attr.ctime.max(i.attr.mtime);
+            i.attr.ctime = i.attr.ctime.max(bound_from_mtime(i.attr.mtime));
             let set = f.xattrs.iter();
             let set = set.filter_map(|(name, v)| Some((name.clone(), v.value.clone()?)));
             i.shown.xattrs = set.collect();
@@ -535,9 +535,8 @@ impl VolumeInode {
         self.attr = attr_of(&s);
         if let Some(preview) = self.data.preview() {
             self.attr.mtime = preview.mtime;
-            self.attr.ctime = preview.mtime;
         }
-        self.attr.ctime = old.ctime.max(self.attr.ctime);
+        self.attr.ctime = old.ctime.max(bound_from_mtime(self.attr.mtime));
         self.attr.atime = old.atime;
         self.link_count = link_count_of(&s);
         self.shown = s;

@@ -180,6 +180,7 @@ pub const STATE_FILES: &[DeclaredFile] = &[
     file("volumes/*/git-clients", Plain, Cache, "the commits that clones have fetched"),
     file("volumes/*/notices", Envelope, Cache, "the announcements of heads"),
     file("volumes/*/holds", Envelope, Cache, "the earlier versions that a folder shows"),
+    file("volumes/*/late-commits", Text, Cache, "the times at which holds have ended"),
     file("volumes/*/uncorrected", Envelope, Noted, "the list of incomplete merges").transient(),
     file("volumes/*/adopted", Plain, Noted, "the list of adopted files"),
     file("volumes/*/damaged", Plain, Unchecked, "the notes of damage").with_content(),
