@@ -51,11 +51,23 @@ fn list_emptied_journals(state: &Path) -> Vec<PathBuf> {
     journals.into_iter().collect()
 }
 
-/// Lets the node wait for each volume whose whole directory has gone, if other members can send it.
-fn await_lost_volumes(state: &Path) -> io::Result<()> {
+/// Lets the node wait for each volume whose whole directory has gone. Leaves a note if no other member can send it.
+fn answer_lost_volumes(state: &Path) -> io::Result<()> {
     let mut lost = expected::list_volumes(state);
     lost.retain(|dir| !state.join(dir).is_dir());
-    if lost.is_empty() || !NodeStanding::read(state).has_other_members() {
+    if lost.is_empty() {
+        return Ok(());
+    }
+
+    if !NodeStanding::read(state).has_other_members() {
+        for dir in lost {
+            let path = state.join(dir);
+            let note = format!(
+                "{} is missing, and held a volume's files and history, which only a backup can bring back",
+                path.display()
+            );
+            DamageNotes::in_dir(state).add(&note)?;
+        }
         return Ok(());
     }
     let to_id = |dir: &PathBuf| dir.file_name()?.to_str()?.parse().ok();
@@ -265,7 +277,7 @@ fn check_for_losses(state: &Path, activity: NodeActivity) -> io::Result<Vec<Lost
         }
     }
 
-    await_lost_volumes(state)?;
+    answer_lost_volumes(state)?;
 
     // The start itself replaces some files, so the list begins anew once the node runs.
     if needed.is_empty() {
@@ -425,6 +437,22 @@ mod tests {
         check(state).unwrap();
         let notes = DamageNotes::in_dir(state).list_warnings();
         assert!(matches!(&notes[..], [note] if note.contains("journal is empty")));
+    }
+
+    #[test]
+    fn a_lone_node_names_a_volume_whose_whole_directory_has_gone() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = dir.path();
+        let config = state.join("volumes/photos/git/config");
+        fs::create_dir_all(config.parent().unwrap()).unwrap();
+        for path in [&state.join("lock"), &config] {
+            fs::write(path, "1").unwrap();
+        }
+        expected::renew(state, NodeActivity::Running).unwrap();
+        fs::remove_dir_all(state.join("volumes")).unwrap();
+        check(state).unwrap();
+        let notes = DamageNotes::in_dir(state).list_warnings();
+        assert!(matches!(&notes[..], [note] if note.contains("volumes/photos is missing")));
     }
 
     #[test]

@@ -61,6 +61,9 @@ pub struct NodeStatus {
     /// The node's volumes.
     #[serde(default)]
     pub volumes: Vec<VolumeStatus>,
+    /// The names of the volumes that cannot be opened, which `volumes` lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unopened: Vec<String>,
     /// The cell's mirrors.
     #[serde(default)]
     pub mirrors: Vec<MirrorStatus>,

@@ -273,7 +273,10 @@ impl HealthService {
             warnings.extend(describe_held_purges(&volume, &name));
             volumes.push(self.volume_status(&volume, &mut warnings));
         }
+        let unopened = Vec::from_iter(self.volumes.open_failures().keys().cloned());
+        let name_of = |id| self.volumes.name_of(id).to_string();
         NodeStatus {
+            unopened: unopened.iter().map(name_of).collect(),
             node: self.members.id().to_string(),
             pid: std::process::id(),
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -76,6 +76,9 @@ pub fn summarize(
 
 /// Describes what keeps the node from resting, the most urgent first.
 fn describe_work(status: &NodeStatus, traffic: &TrafficReport) -> Option<String> {
+    if let Some(name) = status.unopened.first() {
+        return Some(format!("Volume {name} cannot be opened"));
+    }
     if let Some(volume) = status.volumes.iter().find(|volume| volume.journal != "ok") {
         return Some(format!("Writes fail in volume {}", volume.name));
     }
@@ -290,6 +293,18 @@ mod tests {
             DepartureVerdict::Checking,
             0,
         );
+        assert!(!overview.summary.is_settled);
+    }
+
+    #[test]
+    fn a_node_that_cannot_open_a_volume_is_not_up_to_date() {
+        let status = NodeStatus {
+            unopened: vec!["photos".to_owned()],
+            ..NodeStatus::default()
+        };
+        let traffic = TrafficReport::default();
+        let overview = summarize(status, traffic, DepartureVerdict::Checking, 0);
+        assert_eq!(overview.summary.sentence, "Volume photos cannot be opened");
         assert!(!overview.summary.is_settled);
     }
 

@@ -117,11 +117,16 @@ fn list_object_files(dir: &Path) -> io::Result<()> {
     fs::write(list, text)
 }
 
-/// Returns whether the copy of a volume lacks a file with git objects. Copies of earlier releases cannot tell.
+/// Returns whether the copy of a volume lacks a file with git objects. A copy of an earlier release can tell that only
+/// if the whole directory of packs has gone.
 ///
 /// # Errors
 /// Fails on an I/O error.
 pub fn has_lost_object_file(dir: &Path) -> io::Result<bool> {
+    // The list can have gone together with the packs.
+    if !dir.join("git/objects/pack").try_exists()? {
+        return Ok(true);
+    }
     let list = if_present(fs::read(dir.join(OBJECT_FILES_LIST)))?.unwrap_or_default();
     for name in String::from_utf8_lossy(&list).lines() {
         if !dir.join("git/objects").join(name).try_exists()? {
@@ -158,4 +163,24 @@ pub fn copy_volume(volume: &Volume, target: &CopyTarget) -> VolumeResult<Vec<Oid
         rustix::fs::syncfs(File::open(&target.chunks)?).map_err(io::Error::from)?;
     }
     Ok(heads)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_pack_shows_even_if_the_list_has_gone_with_it() {
+        for lost in ["git/objects/pack", "git/objects"] {
+            let dir = tempfile::tempdir().unwrap();
+            let packs = dir.path().join("git/objects/pack");
+            fs::create_dir_all(&packs).unwrap();
+            fs::write(packs.join("1.pack"), "").unwrap();
+            list_object_files(dir.path()).unwrap();
+            assert!(!has_lost_object_file(dir.path()).unwrap());
+
+            fs::remove_dir_all(dir.path().join(lost)).unwrap();
+            assert!(has_lost_object_file(dir.path()).unwrap(), "{lost}");
+        }
+    }
 }
