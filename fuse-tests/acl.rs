@@ -387,3 +387,24 @@ fn setgid_directory_passes_its_group_to_new_entries() {
         n.stop();
     }
 }
+
+#[needs::fuse]
+#[test]
+fn an_ignored_name_gets_no_right_that_the_default_acl_denies() {
+    let lab = lab();
+    let node = lab.first("a");
+    node.write(".cellfsignore", ".env\n*.tmp\n");
+    for (dir, default, wanted) in [
+        ("private", "u::rwx,g::-,o::-", 0o600),
+        ("named", "u::rwx,u:65534:rwx,g::-,o::-", 0o600),
+        ("group", "u::rwx,g::rx,o::-", 0o640),
+    ] {
+        fs::create_dir(node.at(dir)).expect("made");
+        setfacl(&["-d", "-m", default], &node.at(dir));
+        let save = "umask 022; echo secret >.env; echo secret >doc.tmp; mv doc.tmp doc";
+        sh(&node.at(dir), save);
+        for name in [".env", "doc"] {
+            assert_eq!(mode(&node.at(dir).join(name)), wanted, "{dir}/{name}");
+        }
+    }
+}

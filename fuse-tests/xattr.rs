@@ -249,3 +249,19 @@ fn assert_privileges_cleared(node: &RunningNode, name: &str) {
     assert_eq!(mode(), 0o777);
     assert_eq!(get(&f, "security.capability"), Err(Errno::NODATA));
 }
+
+#[needs::fuse]
+#[test]
+fn names_that_no_local_file_system_takes_are_refused() {
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    node.write("f", "f");
+    for (name, error) in [
+        ("system.nfs4_acl", Errno::OPNOTSUPP),
+        ("other.name", Errno::OPNOTSUPP),
+        ("user.", Errno::INVAL),
+    ] {
+        assert_eq!(set(&node.at("f"), name, b"value"), Err(error), "{name}");
+    }
+    assert!(read_xattrs(&node.at("f")).is_empty());
+}

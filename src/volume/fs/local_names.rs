@@ -23,7 +23,8 @@ use super::create::NewFolderEntry;
 use super::local_files::{kind_of, to_inode_stat};
 use super::trash::TrashCrossing;
 use super::{
-    CallerCredentials, FolderName, FsResult, InodeStat, ReaddirEntry, VolumeFs, save, stale_entry,
+    CallerCredentials, FolderName, FsResult, InodeStat, ReaddirEntry, VolumeFs, acl, save,
+    stale_entry,
 };
 use crate::error::VolumeError;
 use crate::inodes::entry_class::EntryClass;
@@ -279,9 +280,10 @@ impl VolumeFs {
             return Err(VolumeError::Exists);
         }
 
+        let mode = mode & 0o7777 & !caller.umask;
         let mut new = NewLocalEntry {
             kind,
-            mode: mode & 0o7777 & !caller.umask,
+            mode: acl::restrict_to_default(&self.all_xattrs(at.dir)?, mode),
             owner: (caller.uid, caller.gid),
             target,
             open,

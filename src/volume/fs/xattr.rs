@@ -27,6 +27,22 @@ const LABEL: &[u8] = b"security.selinux";
 /// Prefix of the attributes listed only for root.
 const TRUSTED: &[u8] = b"trusted.";
 
+/// Refuses a name outside the namespaces that local file systems have. The kernel checks no permission for a name in
+/// `system`, apart from those of ACLs, so any user could set such an attribute on any file.
+fn check_namespace(name: &[u8]) -> FsResult<()> {
+    let namespaces = [b"user.".as_slice(), TRUSTED, b"security."];
+    match namespaces
+        .iter()
+        .find_map(|prefix| name.strip_prefix(*prefix))
+    {
+        Some([]) => Err(VolumeError::Invalid("name of an extended attribute")),
+        None if !acl::is_acl(name) => Err(VolumeError::Unsupported(
+            "this namespace of extended attributes",
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// The precondition for setting an attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetXattrMode {
@@ -83,8 +99,8 @@ impl VolumeFs {
     /// Sets an attribute.
     ///
     /// # Errors
-    /// Fails with `Exists` or `NoData` depending on `how`, with `XattrLimit` or `ReadOnly`, or on a
-    /// journal error.
+    /// Fails with `Exists` or `NoData` depending on `how`, with `XattrLimit` or `ReadOnly`, for an unknown
+    /// namespace, or on a journal error.
     pub fn set_xattr(
         &self,
         ino: InodeNumber,
@@ -93,6 +109,7 @@ impl VolumeFs {
         how: SetXattrMode,
     ) -> FsResult<()> {
         self.check_xattrs_writable(ino)?;
+        check_namespace(name)?;
         if name == COPIES_XATTR {
             let number = String::from_utf8_lossy(value).parse::<CopyNumber>();
             number.map_err(VolumeError::Invalid)?;
