@@ -195,3 +195,24 @@ fn the_backup_of_a_joining_node_does_not_pass_for_a_whole_one() {
     let status = rescuer.start().cli(&["status", "--json"]);
     assert!(status.contains("volume cell had not arrived"), "{status}");
 }
+
+#[slow]
+#[needs::fuse]
+#[test]
+fn a_program_that_waits_for_an_ordered_directory_can_be_killed() {
+    let lab = TestCluster::new();
+    let source = lab.first("n1");
+    source.write("photo", noise(1, 3 << 20));
+    source.cli(&["order", source.at("db").to_str().unwrap()]);
+    source.wait_committed();
+    let slow = ["--download-rate", "10K", "--limit-local"];
+    let joiner = lab.node("n2").join(&source.invite(1)).args(slow).start();
+    let knows_directory = || joiner.cli(&["order"]).contains("db");
+    wait_until(SOON, knows_directory, || joiner.log());
+
+    let mut timeout = Command::new("timeout");
+    timeout.args(["--foreground", "--signal=KILL", "2", "mkdir"]);
+    let ended = timeout.arg(joiner.at("db")).status().unwrap();
+    assert_eq!(ended.code(), Some(137));
+    assert!(joiner.cell().incomplete);
+}

@@ -4,6 +4,7 @@
 //! repeat the request. Threads: the adapter's, and two pools. The requests that wait for a lease have a separate pool,
 //! and so cannot hold up the release of a lock.
 
+use cellfs_base::interrupt;
 use cellfs_model::lease::LeaseRefusal;
 use cellfs_volume::fs::{FsResult, InodeStat, VolumeFs};
 use cellfs_volume::inodes::locks::LockRelease;
@@ -135,7 +136,10 @@ impl FuseAdapter {
         answer: impl FnOnce(&Self, FsResult<T>) + Send + 'static,
     ) {
         let Ok(Some(lease)) = self.fs.lease_of(dir) else {
-            return answer(self, change(self));
+            // A new entry can still wait, for an ordered directory of its name that has not arrived.
+            let requester = RequestingThread::killable(thread);
+            let is_killed = move || requester.is_interrupted();
+            return answer(self, interrupt::with_check(is_killed, || change(self)));
         };
         let guard = self.fs.try_use_lease(lease);
         let pool = match guard {

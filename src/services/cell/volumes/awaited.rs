@@ -368,8 +368,8 @@ impl VolumeService {
             "connect to a member. If all others are permanently gone, run: cellfs node forget NODE"
         };
         Some(format!(
-            "volume {} is incomplete: this node has not received it yet, so its folder lacks files, and git, \
-             HTTP, SFTP and exports must wait; {remedy}",
+            "volume {} is incomplete: this node has not received it yet, so its folder lacks files and shares even \
+             what the cell's .cellfsignore names, and git, HTTP, SFTP and exports must wait; {remedy}",
             self.name_of(id)
         ))
     }
