@@ -183,14 +183,19 @@ pub(super) fn warn_of_clocks<'a>(
     client: &mut ControlClient,
     revisions: impl IntoIterator<Item = &'a String>,
 ) -> CommandResult<()> {
+    const MINUTE_MS: i64 = 60_000;
     let now_ms = clock::now_ns() / 1_000_000;
     let mut has_time = false;
     for text in revisions {
-        let Some(calendar::TimePeriod { last_ms, .. }) = calendar::parse(text, now_ms) else {
+        let Some(period) = calendar::parse(text, now_ms) else {
             continue;
         };
         has_time = true;
-        let local = format_time(last_ms / 1000);
+        // Some commands take the beginning of a day, and others its end.
+        let mut local = format_time(period.last_ms / 1000);
+        if period.last_ms - period.first_ms > MINUTE_MS {
+            local = format!("{} to {local}", format_time(period.first_ms / 1000));
+        }
         if calendar::lacks_zone(text) && !local.ends_with('Z') {
             print_note(format!(
                 "Note: {text} has no time zone, so it means UTC, which is {local} here."

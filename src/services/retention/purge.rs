@@ -125,6 +125,25 @@ fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) -> CommandResult<()
     Ok(())
 }
 
+/// Returns the time of `--before`, in milliseconds.
+fn parse_limit(text: &str) -> CommandResult<u64> {
+    let now_ms = i64::try_from(clock::now_ms()).unwrap_or(i64::MAX);
+    let Some(period) = calendar::parse(text, now_ms) else {
+        return Err(CommandError::usage(format!("{text:?} is not a time"))
+            .hint("times are like 2026-11-21T10:00 (UTC) or 10min"));
+    };
+
+    // East of Greenwich, a recent local time reads as a future one, which would select every version.
+    let has_time_of_day = text.contains(':');
+    if period.first_ms > now_ms && has_time_of_day && calendar::lacks_zone(text) {
+        let what = format!("{text:?} is in the future, because a time without a zone means UTC");
+        return Err(CommandError::usage(what).hint(
+            "add your zone, as in 2026-11-21T10:00+09:00; --before 0s selects all earlier versions",
+        ));
+    }
+    Ok(u64::try_from(period.first_ms).unwrap_or(0))
+}
+
 impl PurgeService {
     /// Removes content from the whole history on all nodes, or lists the purges.
     pub(crate) async fn purge(
@@ -258,15 +277,7 @@ impl PurgeService {
             ));
         }
 
-        let parse = |text: &String| {
-            let time = calendar::parse(text, i64::try_from(clock::now_ms()).unwrap_or(i64::MAX));
-            time.map(|period| u64::try_from(period.first_ms).unwrap_or(0))
-                .ok_or_else(|| {
-                    CommandError::usage(format!("{text:?} is not a time"))
-                        .hint("times are like 2026-11-21T10:00 (UTC) or 10min")
-                })
-        };
-        let before_ms = request.before.as_ref().map(parse).transpose()?;
+        let before_ms = request.before.as_deref().map(parse_limit).transpose()?;
         if let Some(ms) = before_ms {
             self.volumes
                 .history(volume)
