@@ -1,10 +1,11 @@
 //! Walks a history, and fetches the objects that the repository has lost.
 //!
 //! Invariant: a fetched object is stored only after everything that it names, because a stored tree or commit is trusted
-//! to have its closure. Nothing behind a cut is fetched. Memory: the ids of all reached objects. Threads: any that may
+//! to have its closure. Nothing behind a cut is fetched. Memory: up to 21 bytes for each reached object. Threads: any that may
 //! block.
 
 use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::Mutex;
 
@@ -19,6 +20,8 @@ use super::repo::BareRepo;
 const REQUESTS_MAX: usize = 8;
 /// Fetched objects go to a pack whenever they take this much memory.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
+/// The number of sets in [`ReachedObjects`].
+const SHARDS: usize = 32;
 
 /// Gets objects from other nodes. Returns one result for each id, in the same order.
 pub type FetchObjects<'a> = &'a (dyn Fn(&[Oid]) -> Vec<Result<GitObject, String>> + Sync);
@@ -112,6 +115,37 @@ impl ObjectStore for FetchingStore<'_> {
     }
 }
 
+/// The objects that a walk has reached, by fingerprints of 64 bits. Whole ids would take most of a small machine's memory.
+///
+/// Each walk draws a new key, so nobody can make two fingerprints equal. By chance, one in a million walks of five million
+/// objects takes an object for another.
+#[derive(Debug, Default)]
+struct ReachedObjects {
+    key: RandomState,
+    /// A set that grows needs its old and its new table at once, so there are many small sets.
+    shards: [HashSet<u64>; SHARDS],
+}
+
+impl ReachedObjects {
+    /// Returns the position of an object's set, and the object's fingerprint.
+    fn locate(&self, id: &Oid) -> (usize, u64) {
+        let fingerprint = self.key.hash_one(id.as_slice());
+        let [low_byte, ..] = fingerprint.to_le_bytes();
+        (usize::from(low_byte) % SHARDS, fingerprint)
+    }
+
+    /// Returns whether the object is new.
+    fn insert(&mut self, id: Oid) -> bool {
+        let (shard, fingerprint) = self.locate(&id);
+        self.shards[shard].insert(fingerprint)
+    }
+
+    fn contains(&self, id: &Oid) -> bool {
+        let (shard, fingerprint) = self.locate(id);
+        self.shards[shard].contains(&fingerprint)
+    }
+}
+
 /// What a walk has found.
 #[derive(Debug, Default)]
 pub struct HistoryCheck {
@@ -121,7 +155,7 @@ pub struct HistoryCheck {
     pub missing: u64,
     /// Why the first of those could not be fetched.
     pub failure: Option<String>,
-    reached: HashSet<Oid>,
+    reached: ReachedObjects,
 }
 
 impl HistoryCheck {
