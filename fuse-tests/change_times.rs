@@ -1,11 +1,12 @@
 //! A file's change time tells when this node got the change, which incremental backups rely on.
 
 use std::fs;
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use harness::shell::sh;
-use harness::{SOON, TestCluster, wait_converged, wait_until};
+use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use testkit::noise;
 
 const FILES: &str = "edited older-copy private renamed same-time";
@@ -61,22 +62,23 @@ fn an_incremental_backup_takes_the_changes_that_arrive_late() {
     assert_eq!(read_time().unwrap(), before);
 }
 
-#[needs::fuse]
-#[test]
-fn a_change_that_has_waited_for_a_large_file_counts_from_its_appearance() {
-    let lab = TestCluster::new();
+/// Returns two nodes, of which the first holds a repository back. The cluster's file `mark` is newer than that hold.
+fn hold_repository(lab: &TestCluster) -> [RunningNode; 2] {
     let [desk, laptop]: [_; 2] = lab.cell(2).try_into().expect("two");
     let commit = "git add .; git -c user.name=Me -c user.email=me@example.invalid commit -qm work";
     sh(
         laptop.dir(),
-        &format!("git init -q d; cd d; echo old >notes; {commit}"),
+        &format!("git init -q d; cd d; echo old >notes; echo old >other; {commit}"),
     );
     wait_converged(&[&desk, &laptop], "cell", SOON);
 
     desk.cli(&["node", "rate", "--download", "100K", "--limit-local"]);
     laptop.cli(&["node", "pause"]);
     laptop.write("d/film", noise(1, 12 << 20));
-    sh(&laptop.at("d"), &format!("echo new >notes; {commit}"));
+    sh(
+        &laptop.at("d"),
+        &format!("echo new >notes; echo new >other; {commit}"),
+    );
     laptop.wait_committed();
     laptop.cli(&["node", "resume"]);
     wait_until(
@@ -86,18 +88,44 @@ fn a_change_that_has_waited_for_a_large_file_counts_from_its_appearance() {
     );
     // A change that appears within a second counts from its arrival.
     std::thread::sleep(Duration::from_millis(1100));
-    let mark = lab.path("mark");
-    fs::write(&mark, "").unwrap();
+    fs::write(lab.path("mark"), "").unwrap();
     assert_eq!(fs::read_to_string(desk.at("d/notes")).unwrap(), "old\n");
     // The kernel dates files by a coarse clock.
     std::thread::sleep(Duration::from_millis(20));
+    [desk, laptop]
+}
 
+fn assert_changed_after_mark(lab: &TestCluster, node: &RunningNode) {
+    let find = format!("find d/notes -cnewer {}", lab.path("mark").display());
+    assert_eq!(sh(node.dir(), &find).trim(), "d/notes");
+}
+
+#[needs::fuse]
+#[test]
+fn a_change_that_has_waited_for_a_large_file_counts_from_its_appearance() {
+    let lab = TestCluster::new();
+    let [desk, _laptop] = hold_repository(&lab);
     desk.cli(&["node", "rate", "--download", "none"]);
     desk.wait_for("d/notes", "new\n");
-    let find = format!("find d/notes -cnewer {}", mark.display());
-    assert_eq!(sh(desk.dir(), &find).trim(), "d/notes");
-    let desk = desk.stop().start();
-    assert_eq!(sh(desk.dir(), &find).trim(), "d/notes");
+    assert_changed_after_mark(&lab, &desk);
+    assert_changed_after_mark(&lab, &desk.stop().start());
+}
+
+#[needs::fuse]
+#[test]
+fn a_change_counts_from_the_crash_that_has_ended_its_hold() {
+    let lab = TestCluster::new();
+    let [desk, _laptop] = hold_repository(&lab);
+    let other = fs::File::options().append(true).open(desk.at("d/other"));
+    let mut other = other.unwrap();
+    other.write_all(b"more\n").unwrap();
+    let killed = desk.kill();
+    drop(other);
+
+    let desk = killed.start();
+    desk.cli(&["node", "rate", "--download", "none"]);
+    desk.wait_for("d/notes", "new\n");
+    assert_changed_after_mark(&lab, &desk);
 }
 
 #[needs::fuse]

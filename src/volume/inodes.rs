@@ -4,7 +4,7 @@
 
 pub(crate) mod arrivals;
 pub mod blobs;
-mod change_times;
+pub(crate) mod change_times;
 pub(crate) mod chunk_spool;
 pub(crate) mod container_loan;
 mod current_paths;

@@ -94,7 +94,6 @@ use history::warnings::VolumeWarnings;
 use history::writer::CommitWriter;
 use inodes::inode::InodeNumber;
 use inodes::inode_table::{CacheInvalidation, InodeTable, LookupContext};
-use inodes::late_commits::LateCommits;
 use inodes::mounts::MountRegistry;
 use inodes::preview_table::FilePreview;
 use inodes::shared_table::SharedInodeTable;
@@ -425,11 +424,11 @@ impl Volume {
             }
         }
         volume.removals()?;
-        volume.lock().late_commits = LateCommits::read(volume.dir());
         // The view of a deferred recovery is provisional.
         if !volume.is_waiting_for_space() {
             volume.holds.load(start);
         }
+        volume.holds.load_late_commits();
         volume.pushes.load_positions();
         let me = volume.clone();
         let thread = std::thread::Builder::new().name(format!("vol-{}", volume.name()));

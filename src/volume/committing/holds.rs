@@ -17,7 +17,7 @@ mod groups;
 mod plan;
 mod stored;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use cellfs_base::id::{FileId, Oid};
@@ -310,6 +310,22 @@ impl FolderHolds {
     pub(super) fn save_late_commits(&self, commits: &LateCommits) {
         if let Err(error) = commits.write(&self.store.dir) {
             tracing::warn!(volume = %self.store.name, %error, "cannot save the change times of delayed files");
+        }
+    }
+
+    /// Takes up the late commits of the previous process, and dates the changes of the holds that have ended with that
+    /// process. The worker must not run yet.
+    pub(crate) fn load_late_commits(&self) {
+        let stamps = stored::list_released_stamps(self).unwrap_or_else(|error| {
+            tracing::warn!(volume = %self.store.name, %error, "cannot give delayed files a new change time");
+            BTreeSet::new()
+        });
+        let mut table = self.table.lock();
+        table.late_commits = LateCommits::read(&self.store.dir);
+        if table.note_shown_stamps(stamps) {
+            let commits = table.late_commits.clone();
+            drop(table);
+            self.save_late_commits(&commits);
         }
     }
 

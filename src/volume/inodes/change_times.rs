@@ -47,7 +47,7 @@ pub(super) fn bound_from_mtime(mtime: i64) -> i64 {
 }
 
 /// Lists the stamps that a record has gained. A record that goes back to an earlier version gains none.
-fn list_new_stamps(old: Option<&Record>, new: &Record) -> Vec<Stamp> {
+pub(crate) fn list_new_stamps(old: Option<&Record>, new: &Record) -> Vec<Stamp> {
     let known = BTreeSet::from_iter(old.into_iter().flat_map(list_stamps));
     if list_stamps(new).max() < known.last().copied() {
         return Vec::new();
@@ -74,13 +74,18 @@ impl InodeTable {
         let times = store.repo.commit_times();
         let now_ms = clock::now_ms();
         stamps.retain(|stamp| {
-            !self.is_branch_of_mounts(stamp.branch)
-                && times.read(|log| log.has(stamp.dot()))
+            times.read(|log| log.has(stamp.dot()))
                 && times.time_of(*stamp).arrived_ms.saturating_add(PROMPT_MS) < now_ms
         });
+        Ok(self.note_shown_stamps(stamps))
+    }
+
+    /// Notes that the folders now show the delayed changes with these stamps. Returns whether any is foreign.
+    pub(crate) fn note_shown_stamps(&mut self, mut stamps: BTreeSet<Stamp>) -> bool {
+        stamps.retain(|stamp| !self.is_branch_of_mounts(stamp.branch));
         let dots = stamps.iter().map(|stamp| stamp.dot());
-        self.late_commits.note_shown(dots, now_ms);
-        Ok(!stamps.is_empty())
+        self.late_commits.note_shown(dots, clock::now_ms());
+        !stamps.is_empty()
     }
 
     /// Returns when the latest change of an entry in the view has arrived, or its modification time if that is later

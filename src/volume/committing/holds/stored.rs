@@ -13,6 +13,7 @@ use cellfs_base::format;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::io_error::if_present;
 use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Stamp;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::sync::lock;
 use cellfs_model::merge::groups::FileGroup;
@@ -20,11 +21,11 @@ use cellfs_model::record::commit;
 use cellfs_model::record::model::{FileKind, Record, oid_bytes};
 use serde::{Deserialize, Serialize};
 
-use super::ContentOutlook;
-use super::FolderHolds;
 use super::fallbacks;
 use super::plan::{HoldCause, NewPurges, substitute, try_plan, without_holds};
+use super::{ContentOutlook, FolderHolds, is_offered};
 use crate::history::view::View;
+use crate::inodes::change_times::list_new_stamps;
 use crate::inodes::hold_table::{FileFallback, GroupHold, HeldRecords, HoldTable, ShownView};
 use crate::{VolumeResult, VolumeStart};
 
@@ -158,6 +159,25 @@ pub(super) fn load(owner: &FolderHolds, start: VolumeStart) -> VolumeResult<Show
     holds.unheld = Some(view.clone());
     let before = ShownView { view: shown, holds };
     try_plan(owner, &before, &view, HoldCause::Resume)
+}
+
+/// Lists the stamps of the changes that the previous process has held back, and that the folders show now.
+pub(super) fn list_released_stamps(owner: &FolderHolds) -> VolumeResult<BTreeSet<Stamp>> {
+    let stored: StoredHolds = FILE_FORMAT.read_or_default(&path_of(owner));
+    let shown = owner.table.lock().shown_view();
+    let src = owner.store.source(&shown.view);
+    let mut stamps = BTreeSet::new();
+    for (id, held) in &stored.records {
+        if let Some(record) = shown.view.state.record(src, *id)? {
+            stamps.extend(list_new_stamps(held.as_ref(), &record));
+        }
+    }
+    for (id, fallback) in &stored.fallbacks {
+        if fallback.offered.is_some() && !is_offered(&shown.holds, *id) {
+            stamps.insert(fallback.awaited.stamp);
+        }
+    }
+    Ok(stamps)
 }
 
 /// Keeps the fallbacks that fit `view`.
