@@ -6,7 +6,7 @@ use std::process::Command;
 
 use harness::copies::LONG;
 use harness::edits::files;
-use harness::{RunningNode, TestCluster, run, wait_until};
+use harness::{RunningNode, SOON, TestCluster, run, wait_until};
 use testkit::noise;
 
 /// A file in a git pack, one in a container, and one in a pack of chunks.
@@ -302,4 +302,18 @@ fn the_list_of_losses_has_current_names_and_no_removed_volume() {
         !said.contains("volume former") && !said.contains("volume gone:"),
         "{said}"
     );
+}
+
+#[slow]
+#[needs::fuse]
+#[test]
+fn a_volume_that_goes_under_a_running_node_is_reported_also_after_a_start() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    node.cli(&["volume", "create", "photos"]);
+    fs::rename(node.state().join("volumes/photos"), lab.path("gone")).unwrap();
+    let is_reported =
+        |node: &RunningNode| node.cli(&["status"]).contains("volumes/photos is missing");
+    wait_until(SOON, || is_reported(&node), || node.log());
+    assert!(is_reported(&node.stop().start()));
 }

@@ -61,12 +61,7 @@ fn answer_lost_volumes(state: &Path) -> io::Result<()> {
 
     if !NodeStanding::read(state).has_other_members() {
         for dir in lost {
-            let path = state.join(dir);
-            let note = format!(
-                "{} is missing, and held a volume's files and history, which only a backup can bring back",
-                path.display()
-            );
-            DamageNotes::in_dir(state).add(&note)?;
+            expected::note_lost_volume(state, &state.join(dir))?;
         }
         return Ok(());
     }

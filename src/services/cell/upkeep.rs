@@ -12,6 +12,7 @@ use cellfs_base::{disk_space, interrupt, jobs, memory_budget, sys};
 use cellfs_control::failure::CommandResult;
 use cellfs_volume::Volume;
 use cellfs_volume::fs::history_tip;
+use cellfs_volume::state_files::expected;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -98,6 +99,12 @@ impl UpkeepService {
 
     /// Blocking.
     fn renew(&self, volume: &Volume, is_resting: bool) -> CommandResult<()> {
+        // The node closes a volume before it deletes the directory.
+        if !volume.dir().try_exists()? && self.volumes.get(volume.name()).is_some() {
+            expected::note_lost_volume(&self.volumes.options.state, volume.dir())?;
+            return Ok(());
+        }
+
         volume.git_indexes().record_accepted_versions();
         let repo = volume.repo();
         let history = self.volumes.history(volume);

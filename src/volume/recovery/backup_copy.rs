@@ -19,7 +19,8 @@ use crate::state_files::{DeclaredFile, STATE_FILES};
 use crate::{Volume, VolumeResult};
 
 /// In a copy, names each file with git objects. A pack that is lost together with its index leaves no other trace.
-const OBJECT_FILES_LIST: &str = "git/objects/info/cellfs-copied";
+/// The list lies outside `git/objects`, so that the backup's checksum covers it.
+const OBJECT_FILES_LIST: &str = "git/info/cellfs-copied";
 
 /// Lists the names in a volume's directory that a copy has, in the order of their declarations. The large content is
 /// left out, because it may be on another disk.
@@ -113,7 +114,7 @@ fn list_object_files(dir: &Path) -> io::Result<()> {
     // A volume that comes from a backup has a list already, to which the copy has a hard link.
     let list = dir.join(OBJECT_FILES_LIST);
     if_present(fs::remove_file(&list))?;
-    fs::create_dir_all(objects.join("info"))?;
+    fs::create_dir_all(dir.join("git/info"))?;
     fs::write(list, text)
 }
 
@@ -123,7 +124,6 @@ fn list_object_files(dir: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails on an I/O error.
 pub fn has_lost_object_file(dir: &Path) -> io::Result<bool> {
-    // The list can have gone together with the packs.
     if !dir.join("git/objects/pack").try_exists()? {
         return Ok(true);
     }
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_pack_shows_even_if_the_list_has_gone_with_it() {
+    fn a_lost_pack_shows_even_if_all_objects_have_gone() {
         for lost in ["git/objects/pack", "git/objects"] {
             let dir = tempfile::tempdir().unwrap();
             let packs = dir.path().join("git/objects/pack");
@@ -180,6 +180,8 @@ mod tests {
             assert!(!has_lost_object_file(dir.path()).unwrap());
 
             fs::remove_dir_all(dir.path().join(lost)).unwrap();
+            assert!(has_lost_object_file(dir.path()).unwrap(), "{lost}");
+            fs::create_dir_all(packs).unwrap();
             assert!(has_lost_object_file(dir.path()).unwrap(), "{lost}");
         }
     }

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use cellfs_base::damage_notes::DamageNotes;
 use cellfs_base::io_error::if_present;
 use cellfs_base::{durable, state_text};
 
@@ -98,6 +99,23 @@ pub fn list_volumes(state: &Path) -> BTreeSet<PathBuf> {
     let files = read(state).into_iter();
     let of_volumes = files.filter(|path| path.starts_with("volumes"));
     BTreeSet::from_iter(of_volumes.map(|path| path.iter().take(2).collect()))
+}
+
+/// Leaves a note that the whole directory of a volume has gone, unless there is such a note.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn note_lost_volume(state: &Path, dir: &Path) -> io::Result<()> {
+    let notes = DamageNotes::in_dir(state);
+    let note = format!(
+        "{} is missing, and held this node's copy of a volume",
+        dir.display()
+    );
+    let is_noted = |warning: &String| warning.starts_with(&note);
+    if notes.list_warnings().iter().any(is_noted) {
+        return Ok(());
+    }
+    notes.add(&note)
 }
 
 /// Returns the directory with which a file may go. People remove a membership or a volume to begin it afresh, and a

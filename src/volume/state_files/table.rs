@@ -167,7 +167,7 @@ pub const STATE_FILES: &[DeclaredFile] = &[
     file("volumes/*/git/pruning", Plain, Unchecked, "the files that a prune is deleting").backed_up(),
     file("volumes/*/git/HEAD", Plain, Cache, "the default branch, for git").backed_up(),
     file("volumes/*/git/refs/**", Plain, Cache, "the refs, for git").backed_up(),
-    file("volumes/*/git/info/**", Plain, Cache, "the list of refs that git writes when it repacks").backed_up(),
+    file("volumes/*/git/info/**", Plain, Cache, "the list of refs that git writes when it repacks, and a backup's list of packs").backed_up(),
     file("volumes/*/git/cellfs-heads/**", Plain, Cache, "the heads after a purge").backed_up(),
     file("volumes/*/git/cellfs.config", Plain, Cache, "the settings that the node gives git").backed_up(),
     file("volumes/*/git/hooks/**", Plain, Cache, "the hooks that refuse a direct push").backed_up(),
