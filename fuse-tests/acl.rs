@@ -390,13 +390,13 @@ fn setgid_directory_passes_its_group_to_new_entries() {
 
 #[needs::fuse]
 #[test]
-fn an_ignored_name_gets_no_right_that_the_default_acl_denies() {
+fn an_ignored_name_gets_no_wider_mode_than_the_default_acl_allows() {
     let lab = lab();
     let node = lab.first("a");
     node.write(".cellfsignore", ".env\n*.tmp\n");
     for (dir, default, wanted) in [
         ("private", "u::rwx,g::-,o::-", 0o600),
-        ("named", "u::rwx,u:65534:rwx,g::-,o::-", 0o600),
+        ("named", "u::rwx,u:65534:rwx,g::-,o::-", 0o640),
         ("group", "u::rwx,g::rx,o::-", 0o640),
     ] {
         fs::create_dir(node.at(dir)).expect("made");
@@ -407,4 +407,5 @@ fn an_ignored_name_gets_no_right_that_the_default_acl_denies() {
             assert_eq!(mode(&node.at(dir).join(name)), wanted, "{dir}/{name}");
         }
     }
+    assert!(can_read(USER, &node.at("named/doc")) && !can_read(OTHER, &node.at("named/doc")));
 }

@@ -193,20 +193,6 @@ pub(super) fn inherit(
     out
 }
 
-/// Returns the mode of a new file that cannot have an ACL, without the rights that the parent's default ACL denies to
-/// the owner, the group or others.
-pub(super) fn restrict_to_default(parent_xattrs: &BTreeMap<XattrName, Vec<u8>>, mode: u32) -> u32 {
-    let stored = parent_xattrs.get(DEFAULT);
-    let Some(default) = stored.and_then(|bytes| PosixAcl::parse(bytes)) else {
-        return mode;
-    };
-    // The group's bits of an extended ACL are its mask, which can allow more than the group has.
-    let group = default.0.iter().find(|entry| entry.tag == AclTag::Group);
-    let group_bits = group.map_or(0, |entry| u32::from(entry.perm)) << 3;
-    let allowed = default.bits() & (0o707 | group_bits);
-    mode & (allowed | !PERM_BITS)
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -280,10 +280,11 @@ impl VolumeFs {
             return Err(VolumeError::Exists);
         }
 
+        // A local entry has no ACL, so both the umask and the directory's default ACL narrow its mode.
         let mode = mode & 0o7777 & !caller.umask;
         let mut new = NewLocalEntry {
             kind,
-            mode: acl::restrict_to_default(&self.all_xattrs(at.dir)?, mode),
+            mode: acl::inherit(&self.all_xattrs(at.dir)?, kind, mode, 0).mode,
             owner: (caller.uid, caller.gid),
             target,
             open,
