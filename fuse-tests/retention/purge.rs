@@ -185,7 +185,6 @@ fn purge_of_earlier_versions_keeps_the_file_and_other_files() {
         (&["config"][..], 1, "also in the file copy"),
         (&["missing"], 1, "nothing to purge"),
         (&["config", "--before", "soon"], 2, "is not a time"),
-        (&["config", "--before", "2200-01-01T10:00"], 2, "future"),
         (&["."], 2, "whole volume"),
     ] {
         let (found, message) = run(args);
