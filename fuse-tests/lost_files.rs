@@ -312,6 +312,8 @@ fn a_volume_that_goes_under_a_running_node_is_reported_also_after_a_start() {
     let node = lab.first("n1");
     node.cli(&["volume", "create", "photos"]);
     fs::rename(node.state().join("volumes/photos"), lab.path("gone")).unwrap();
+    // A job of the node does this if it opens the chunk store just then.
+    fs::create_dir_all(node.state().join("volumes/photos/chunks")).unwrap();
     let is_reported =
         |node: &RunningNode| node.cli(&["status"]).contains("volumes/photos is missing");
     wait_until(SOON, || is_reported(&node), || node.log());

@@ -4,6 +4,8 @@
 //! Invariant: a round costs what is new since the last one. Tasks: one job, with its rounds on a blocking thread.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,6 +44,12 @@ struct UpkeepRound {
     heads: Vec<Oid>,
     /// The end of the pause after a failure.
     paused_until: Option<Instant>,
+}
+
+/// Returns whether the directory of an open volume has gone. Another job may have created it again for a file of its own.
+fn has_vanished(volume_dir: &Path) -> io::Result<bool> {
+    let has_repository = volume_dir.join("git/config").try_exists()?;
+    Ok(!has_repository && !volume_dir.join("journal").try_exists()?)
 }
 
 impl UpkeepService {
@@ -100,7 +108,7 @@ impl UpkeepService {
     /// Blocking.
     fn renew(&self, volume: &Volume, is_resting: bool) -> CommandResult<()> {
         // The node closes a volume before it deletes the directory.
-        if !volume.dir().try_exists()? && self.volumes.get(volume.name()).is_some() {
+        if has_vanished(volume.dir())? && self.volumes.get(volume.name()).is_some() {
             expected::note_lost_volume(&self.volumes.options.state, volume.dir())?;
             return Ok(());
         }
