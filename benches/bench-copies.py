@@ -63,7 +63,7 @@ def heal(args: argparse.Namespace) -> None:
         start = time.monotonic()
         cell.fill(args.files, total)
         print(f"{args.files} files, {total / MB:.0f} MB on 3 of 5 nodes after {time.monotonic() - start:.0f} s")
-        cell.nodes[0].run("replicas", "--heal-after", "5s")
+        cell.nodes[0].run("copies", "--heal-after", "5s")
         victims = random.sample(cell.nodes, 2)
         survivors, names = [node for node in cell.nodes if node not in victims], list(cell.digests)
         reader = Repeat(lambda: cell.check(random.choice(survivors), random.choice(names)), 0.2)
@@ -81,7 +81,7 @@ def heal(args: argparse.Namespace) -> None:
         seconds = cell.settle()
         moved = sum(node.received() for node in cell.nodes) - before
         assert cell.count_copies() == (3, 3, args.files), cell.count_copies()
-        nodes = [node for node in cell.nodes[0].ask("layout")["nodes"] if node["connected"]]
+        nodes = [node for node in cell.nodes[0].ask("copies", "layout")["nodes"] if node["connected"]]
         fair = {node["name"]: 3 * total * node["weight"] / sum(it["weight"] for it in nodes) for node in nodes}
         loads = ", ".join(f"{node['held']['bytes'] / fair[node['name']]:.3f}" for node in nodes)
         print(f"two nodes added: settled after {seconds:.0f} s; load over weight {loads}")
@@ -128,12 +128,12 @@ def time_healing(cell: Cell, limit: float, is_busy: bool) -> None:
     """Destroys the last of three nodes, and compares the speed of the healing with `limit` MB/s."""
     first, second, victim = cell.nodes
     quiet = statistics.median(time_edit(first, second) for _ in range(50))
-    lost = next(it for it in first.ask("layout")["nodes"] if it["name"] == victim.name)["held"]["bytes"]
+    lost = next(it for it in first.ask("copies", "layout")["nodes"] if it["name"] == victim.name)["held"]["bytes"]
     cell.destroy(victim)
     editor = Repeat(lambda: time_edit(first, second), 0.1) if is_busy else None
     time.sleep(15)
     start, earlier_edits = time.monotonic(), len(editor.results) if editor else 0
-    first.run("forget", victim.name)
+    first.run("node", "forget", victim.name)
     wait_for(lambda: cell.count_copies()[0] == 2, "healing", pause=0.1)
     seconds = time.monotonic() - start
     rate = lost / MB / seconds
@@ -161,7 +161,7 @@ def link(args: argparse.Namespace) -> None:
     with Cell(args.program) as cell:
         for host in range(2, 5):
             cell.add("--cache-size", "0", address=f"127.0.0.{host}")
-        cell.nodes[0].run("replicas", 2)
+        cell.nodes[0].run("copies", 2)
         cell.fill(max(total // (20 * MB), 30), total)
         limit_senders(range(2, 4), rate)
         # Each survivor sends to the other, so the one with more to send sets the time.
@@ -230,7 +230,7 @@ def four(args: argparse.Namespace) -> None:
         for number in range(4):
             cell.add(address=f"127.0.0.{number + 2}")
         reader = cell.add("--keep", "none")
-        reader.run("replicas", 4)
+        reader.run("copies", 4)
         cell.write(cell.nodes[0], "big.bin", size)
         cell.settle()
         limit_senders(range(2, 6), 25)
@@ -248,7 +248,7 @@ def million(args: argparse.Namespace) -> None:
     with Cell(args.program) as cell:
         node, source = cell.add(), cell.top / "object"
         source.write_text("x")
-        node.run("add", source)
+        node.run("object", "add", source)
         node.kill()
         # The plan reads only the catalog, so the objects get entries and no content.
         template = (node.state / "objects").read_bytes()[8:77]
@@ -263,9 +263,9 @@ def million(args: argparse.Namespace) -> None:
             return next(int(line.split()[1]) for line in lines if line.startswith(field)) / 1000
 
         before = memory("VmRSS")
-        node.run("replicas", 3)
+        node.run("copies", 3)
         start = time.monotonic()
-        layout = node.ask("layout", "--plan", *["--add", "4T"] * 4)
+        layout = node.ask("copies", "layout", "--dry-run", *["--add", "4T"] * 4)
         seconds = time.monotonic() - start
         assert layout["content"]["files"] > 10**6
         print(f"plan for a million objects: {seconds:.1f} s, {memory('VmHWM') - before:.0f} MB above the catalog's {before:.0f} MB")

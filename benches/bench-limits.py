@@ -187,7 +187,7 @@ def compare_swaps(args: argparse.Namespace, _: Path) -> Iterator[Comparison]:
         holder.run("sync", "--volume", "cell")
         holder.run("order", holder.folder / "ordered")
         swap = ordered.swap_in_cellfs(holder.run("token", "create", "bench", "--rights", "write"))
-        ours = asyncio.run(ordered.measure_swaps(urlsplit(holder.run("url")).port, swap, 1))[0]
+        ours = asyncio.run(ordered.measure_swaps(urlsplit(holder.run("volume", "url")).port, swap, 1))[0]
         with ordered.run_etcd(args.etcd, cell.top) as port:
             theirs = asyncio.run(ordered.measure_swaps(port, ordered.swap_in_etcd, 1))[0]
     yield Comparison("compare-and-swap, ms, against etcd", ours, theirs)

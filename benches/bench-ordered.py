@@ -136,7 +136,7 @@ def report(row: str, ours: float, rival: str, theirs: float) -> None:
 
 def compare_swaps(cell: Cell, node: Node, etcd: str | None) -> None:
     swap = swap_in_cellfs(node.run("token", "create", "bench", "--rights", "write"))
-    ours = [asyncio.run(measure_swaps(urlsplit(node.run("url")).port or 0, swap, it)) for it in (1, 32)]
+    ours = [asyncio.run(measure_swaps(urlsplit(node.run("volume", "url")).port or 0, swap, it)) for it in (1, 32)]
     if not etcd:
         print(f"compare-and-swap: {ours[0][0]:.1f} ms, and {ours[1][1]:.0f} per s from 32 clients; etcd is not installed")
         return

@@ -121,7 +121,7 @@ def run_wrk(url: str, request: str, *flags: str) -> Figures:
 
 def measure_put(cell: Cell) -> Figures:
     node = cell.add()
-    token, url = node.run("token", "create", "bench", "--rights", "write"), urlsplit(node.run("url"))
+    token, url = node.run("token", "create", "bench", "--rights", "write"), urlsplit(node.run("volume", "url"))
     request = f'wrk.format("PUT", "/v1/files/cell/keys/" .. key, nil, "{VALUE[16:]}" .. string.format("%016d", math.random(1e9)))'
     return run_wrk(f"http://{url.hostname}:{url.port}", request, "-H", f"Authorization: Bearer {token}")
 

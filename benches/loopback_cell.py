@@ -134,7 +134,7 @@ class Cell:
     def create(self, count: int, copies: int, *flags: str) -> None:
         for _ in range(count):
             self.add(*flags)
-        self.nodes[0].run("replicas", copies)
+        self.nodes[0].run("copies", copies)
         (self.nodes[0].folder / ".gitattributes").write_text(LARGE_AT_ANY_SIZE)
         self.nodes[0].run("sync", "--volume", "cell")
 
@@ -153,7 +153,7 @@ class Cell:
             raise ValueError(f"{name} has the wrong content on {node.name}")
 
     def is_settled(self, parts: Iterable[str] = ("under", "moving", "surplus")) -> bool:
-        layout = self.nodes[0].ask("layout")
+        layout = self.nodes[0].ask("copies", "layout")
         connected = sum(node["connected"] for node in layout["nodes"])
         has_all = layout["content"]["files"] == len(self.digests) and connected == len(self.nodes)
         return has_all and not any(layout[part]["files"] for part in parts)

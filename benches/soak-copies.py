@@ -55,14 +55,14 @@ class Soak:
         self.faketime = run("faketime -m -f +0 printenv LD_PRELOAD")
         for number, host in enumerate(self.hosts.values(), 1):
             cell.add("--cache-size", "1M", address=f"10.0.0.{number}", wrapper=host.split())
-        cell.nodes[0].run("replicas", 3)
+        cell.nodes[0].run("copies", 3)
         (cell.nodes[0].folder / ".gitattributes").write_text(LARGE_AT_ANY_SIZE)
         cell.nodes[0].run("sync", "--volume", "cell")
         cell.fill(100, 10 * MB)
         for node in cell.nodes:
             self.restart_later(node, 0)
         cell.settle()
-        cell.nodes[0].run("replicas", "--heal-after", "4s")
+        cell.nodes[0].run("copies", "--heal-after", "4s")
 
     def restart_later(self, node: Node, seconds: int) -> None:
         """Restarts a node with its clock ahead by `seconds`, and by up to an hour more."""
@@ -74,7 +74,7 @@ class Soak:
 
     def change_layout(self, node: Node) -> None:
         change = random.choice([["--weight", f"{random.randint(1, 3)}T"], ["--zone", random.choice("abcd")], ["--reset"]])
-        node.run("layout", "--node", random.choice(self.cell.nodes).name, *change)
+        node.run("copies", "layout", "--node", random.choice(self.cell.nodes).name, *change)
 
     def read_for_a_while(self, healthy: list[Node]) -> None:
         for _ in range(random.randint(2, 25)):
@@ -97,7 +97,7 @@ class Soak:
     def break_nodes(self, healthy: list[Node], others: list[Node]) -> None:
         for node in random.sample(self.cell.nodes, random.randint(0, 3)):
             self.change_layout(node)
-        healthy[0].run("drain", others[0].name, "--no-wait", check=False)
+        healthy[0].run("node", "drain", others[0].name, "--no-wait", check=False)
         time.sleep(random.random())
         faults = {node: random.choice(["crashes", "pauses", "full disks", "false claims"]) for node in others}
         for node, fault in faults.items():
@@ -115,11 +115,11 @@ class Soak:
             if fault == "pauses":
                 os.kill(node.pid(), signal.SIGCONT)
             elif fault == "false claims":
-                node.run("scrub", check=False)
+                node.run("node", "scrub", check=False)
             else:
                 node.kill()
                 node.start()
-        healthy[0].run("drain", others[0].name, "--cancel")
+        healthy[0].run("node", "drain", others[0].name, "--cancel")
 
     def stay_away_for_a_month(self) -> None:
         absent, *present = random.sample(self.cell.nodes, 5)
@@ -128,7 +128,7 @@ class Soak:
             self.restart_later(node, MONTH_SECONDS)
         self.change_layout(present[0])
         self.cell.write(present[0], "a-month-later.bin", 100_000)
-        present[0].run("sync", "--on", 3, "--volume", "cell", "--timeout", "300s")
+        present[0].run("sync", "--level", 3, "--volume", "cell", "--timeout", "300s")
         self.read_for_a_while(present)
         self.restart_later(absent, MONTH_SECONDS)
         self.counts["months away"] += 1
@@ -141,7 +141,7 @@ class Soak:
         wait_for(lambda: all((node.folder / name).exists() for node in nodes), "a new file", 300)
 
         def layout_on(node: Node) -> str:
-            return str([(it["name"], it["weight"], it["zone"], it["state"]) for it in node.ask("layout")["nodes"]])
+            return str([(it["name"], it["weight"], it["zone"], it["state"]) for it in node.ask("copies", "layout")["nodes"]])
 
         wait_for(lambda: len({layout_on(node) for node in nodes}) == 1, "one layout", 300)
         wait_for(lambda: self.cell.is_settled(["under"]), "three copies", 300)

@@ -53,7 +53,7 @@ fn text(path: &Path) -> &str {
 }
 
 fn commit(node: &RunningNode) {
-    node.cli(&["sync", "--on", "1", "--volume", "cell"]);
+    node.cli(&["sync", "--level", "1", "--volume", "cell"]);
 }
 
 /// Returns the report of an export, after checking that the exit code agrees with the report.
@@ -68,7 +68,7 @@ fn report_of(output: &Output) -> Value {
 fn export(state: &Path, dir: &Path, flags: &[&str]) -> Value {
     report_of(&cellfs(
         state,
-        &[&["export", "--json", text(dir)], flags].concat(),
+        &[&["volume", "export", "--json", text(dir)], flags].concat(),
     ))
 }
 
@@ -117,7 +117,7 @@ fn killed_node_is_exported_whole_from_a_read_only_disk_without_fuse() {
     sh(node.dir(), "seq 100000 > blocker");
     assert!(
         !node
-            .try_cli(&["sync", "--on", "1", "--volume", "cell"])
+            .try_cli(&["sync", "--level", "1", "--volume", "cell"])
             .status
             .success()
     );
@@ -208,9 +208,9 @@ fn export_selects_revisions_and_withholds_purged_versions() {
     commit(&node);
     let first = node.cell().view.expect("a commit");
     node.write("f", "2\n");
-    node.cli(&["purge", "--yes", "--volume", "cell", "secret"]);
+    node.cli(&["volume", "purge", "--yes", "--volume", "cell", "secret"]);
     // The packs now have deltas.
-    node.cli(&["gc"]);
+    node.cli(&["node", "gc"]);
     let state = node.state().to_owned();
     node.stop();
     let report = export(&state, &lab.path("past"), &["--at", &first[..10]]);
@@ -240,7 +240,10 @@ fn export_refuses_bad_targets_and_serves_an_ordinary_user() {
         ("new", &["--volume", "other"], "no volume other"),
         ("new", &["--at", "never"], "not a time"),
     ] {
-        let output = cellfs(&state, &[&["export", text(&lab.path(dir))], flags].concat());
+        let output = cellfs(
+            &state,
+            &[&["volume", "export", text(&lab.path(dir))], flags].concat(),
+        );
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(
             !output.status.success() && said.contains(cause),
@@ -256,7 +259,7 @@ fn export_refuses_bad_targets_and_serves_an_ordinary_user() {
     sh(&lab.path(""), "chmod 777 .; chown -hR 4000:4000 a.state");
     let mut user = Command::new("setpriv");
     user.args(["--reuid=4000", "--regid=4000", "--clear-groups", "./cellfs"]);
-    user.args(["export", "--json", "--state", "a.state", "out"]);
+    user.args(["volume", "export", "--json", "--state", "a.state", "out"]);
     let report = report_of(&user.current_dir(lab.path("")).output().expect("it starts"));
     assert_whole(&report);
     assert!(report["notes"].to_string().contains("cannot set the owner"));
@@ -287,7 +290,14 @@ fn restored_node_refuses_a_cursor_from_after_the_backup() {
         }
     };
     let watch = |node: &RunningNode, cursor: &str| {
-        let flags = ["watch", "--once", "--since", "start", "--cursor-file"];
+        let flags = [
+            "volume",
+            "watch",
+            "--once",
+            "--since",
+            "start",
+            "--cursor-file",
+        ];
         node.try_cli(&[&flags[..], &[text(&lab.path(cursor))]].concat())
     };
     let node = lab.first("a");
@@ -319,8 +329,8 @@ fn members_hear_a_node_that_was_restored_after_a_run_with_a_wrong_clock() {
     let state = b.state().to_owned();
     let backup = lab.path("backup");
     let hears = |b: &RunningNode, text: &str| {
-        b.cli(&["kv", "set", "run", text]);
-        let entries = || a.cli(&["kv", "list"]);
+        b.cli(&["gossip", "kv", "set", "run", text]);
+        let entries = || a.cli(&["gossip", "kv", "list"]);
         wait_until(SOON, || entries().contains(text), entries);
     };
     let b = b.stop();

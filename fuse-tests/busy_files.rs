@@ -222,9 +222,9 @@ fn a_busy_file_holds_nothing_up_and_keeps_its_writes() {
     other.wait_for("key", SECRET);
     fs::remove_file(node.at("key")).expect("removed");
     node.cli(&["deleted", "--volume", "cell"]);
-    node.cli(&["purge", "--volume", "cell", "--yes", "key"]);
+    node.cli(&["volume", "purge", "--volume", "cell", "--yes", "key"]);
     let is_done = || {
-        node.cli(&["purge", "--volume", "cell", "--json"])
+        node.cli(&["volume", "purge", "--volume", "cell", "--json"])
             .matches("\"done\"")
             .count()
             == 2

@@ -72,7 +72,7 @@ fn a_checkout_follows_the_cell_and_rewrites_only_what_has_changed() {
     );
     assert!(!top.join("gone").exists());
 
-    writer.cli(&["purge", "dir/large", "--yes"]);
+    writer.cli(&["volume", "purge", "dir/large", "--yes"]);
     wait_until(
         SOON,
         || !top.join("dir/large").exists(),
@@ -187,7 +187,7 @@ fn no_file_is_replaced_while_content_arrives_but_a_purge_does_not_wait() {
     writer.cli(&["node", "rate", "--upload", "20K", "--limit-local"]);
     node.cli(&["node", "resume"]);
     wait_for(&top.join("added.bin"), &present);
-    writer.cli(&["purge", "key", "--yes"]);
+    writer.cli(&["volume", "purge", "key", "--yes"]);
     wait_until(
         SOON,
         || !top.join("key").exists(),
@@ -257,7 +257,7 @@ fn a_link_leads_to_a_whole_release_and_health_tells_what_is_missing() {
     node.cli(&["node", "resume"]);
     wait_for(&top.join("v2/key"), b"key 2");
     wait_for_health(&node, "checkout-behind");
-    writer.cli(&["purge", "v1/key", "--yes"]);
+    writer.cli(&["volume", "purge", "v1/key", "--yes"]);
     wait_until(
         SOON,
         || !top.join("v1/key").exists(),

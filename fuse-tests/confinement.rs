@@ -58,8 +58,8 @@ fn a_node_without_git_replicates_and_says_what_it_lacks() {
     let listed = || git::try_git(&bin, &["ls-remote", &node.url("cell")]);
     for output in [
         listed(),
-        node.try_cli(&["gc"]),
-        node.try_cli(&["purge", "file", "--yes"]),
+        node.try_cli(&["node", "gc"]),
+        node.try_cli(&["volume", "purge", "file", "--yes"]),
     ] {
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(
@@ -68,7 +68,7 @@ fn a_node_without_git_replicates_and_says_what_it_lacks() {
         );
     }
     std::thread::scope(|scope| {
-        scope.spawn(|| first.cli(&["purge", "file", "--yes"]));
+        scope.spawn(|| first.cli(&["volume", "purge", "file", "--yes"]));
         let health = || node.try_cli(&["status", "--check"]);
         let names_git = || String::from_utf8_lossy(&health().stdout).contains("no git program");
         wait_until(SOON, names_git, || node.log());

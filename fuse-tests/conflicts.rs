@@ -403,7 +403,7 @@ fn merges_are_listed_with_undo_commands() {
         assert!(!merged.contains(mark));
     }
     let look = |n: &RunningNode| -> Vec<(String, String)> {
-        let all = json(n, &["merges"]);
+        let all = json(n, &["volume", "merges"]);
         assert_eq!(all["complete"], true);
         let of = |m: &Value, key: &str| m[key].as_str().expect("text").to_owned();
         let mut found: Vec<_> = all["merges"]
@@ -437,14 +437,14 @@ fn merges_are_listed_with_undo_commands() {
     wait_converged(&[&a, &b], "cell", SOON);
     assert_eq!(look(&b), expected);
     assert_eq!(
-        json(&a, &["merges", "-n", "1"])["merges"]
+        json(&a, &["volume", "merges", "-n", "1"])["merges"]
             .as_array()
             .map(Vec::len),
         Some(1)
     );
 
     // Run the undo commands exactly as printed.
-    let all = json(&a, &["merges"]);
+    let all = json(&a, &["volume", "merges"]);
     let undo = |what: &str, who: &str| -> String {
         let m = all["merges"].as_array().expect("a list").iter();
         let m = m.clone().find(|m| m["what"] == what).expect("listed");
@@ -458,7 +458,7 @@ fn merges_are_listed_with_undo_commands() {
             .expect("text")
             .to_owned()
     };
-    assert!(a.cli(&["merges"]).contains(&undo("text", "n2")));
+    assert!(a.cli(&["volume", "merges"]).contains(&undo("text", "n2")));
     let run = |line: String| {
         let line = line.replacen("cellfs", &program().to_string_lossy(), 1);
         harness::run(shell_command(&line).env("CELLFS_STATE", a.state()));
@@ -466,7 +466,7 @@ fn merges_are_listed_with_undo_commands() {
     fs::rename(a.at("text"), a.at("renamed")).expect("renamed");
     a.wait_committed();
     let line = {
-        let all = json(&a, &["merges"]);
+        let all = json(&a, &["volume", "merges"]);
         let m = all["merges"]
             .as_array()
             .expect("a list")

@@ -188,7 +188,7 @@ impl DamageTrials<'_> {
         required: RequiredAnswer,
     ) -> Result<(), String> {
         // A prune would now delete what the node has forgotten to keep.
-        node.try_cli(&["gc"]);
+        node.try_cli(&["node", "gc"]);
         let facts = self.used.list_facts(node);
         let mut lost = Vec::from_iter(self.facts.keys().map(String::as_str));
         lost.retain(|name| facts[*name] != self.facts[*name]);
@@ -308,7 +308,7 @@ fn each_file_is_declared_and_a_backup_has_the_declared_ones() {
             .arg(&setup.state));
         damage.apply(&setup.state.join("volumes/cell/void-purges"));
         let rescued = setup.start();
-        rescued.cli(&["gc"]);
+        rescued.cli(&["node", "gc"]);
         assert!(stores(&rescued, SPARED_TEXT), "{damage:?}");
         assert!(rescued.cli(&["status"]).contains("void-purges"));
     }
@@ -329,7 +329,7 @@ fn the_history_that_only_one_node_keeps_is_found_again() {
         node = stopped.start();
         let is_readable = || used.read_first_note(&node).is_some();
         wait_until(SOON, is_readable, || node.log());
-        node.cli(&["gc"]);
+        node.cli(&["node", "gc"]);
         assert!(used.read_first_note(&node).is_some());
     }
 }

@@ -36,7 +36,7 @@ fn new_member_receives_writes_of_departed_node() {
     // The file is still open when the node leaves.
     let mut open = fs::File::create(leaver.at("last")).expect("created");
     open.write_all(b"last words").expect("written");
-    leaver.cli(&["leave"]);
+    leaver.cli(&["node", "leave"]);
     drop(open);
     wait_until(
         SOON,

@@ -29,7 +29,7 @@ fn chmod(node: &RunningNode, path: &str, mode: u32) {
 }
 
 fn versions(node: &RunningNode, args: &[&str]) -> Vec<Value> {
-    let once = ["watch", "--json", "--once", "--volume", "cell"];
+    let once = ["volume", "watch", "--json", "--once", "--volume", "cell"];
     parse_events(&node.cli(&[&once, args].concat()))
 }
 
@@ -96,7 +96,7 @@ fn every_version_arrives_once_across_a_kill_and_a_restart() {
     );
     fs::remove_file(node.at("b/f")).expect("removed");
     second.wait_for_event("version n1 deleted:b/f");
-    node.cli(&["restart"]);
+    node.cli(&["node", "restart"]);
     second.wait_for_exit();
     fs::remove_dir(node.at("b")).expect("removed");
     watch.wait_for_event("version n1 deleted:b");
@@ -117,7 +117,7 @@ fn every_version_arrives_once_across_a_kill_and_a_restart() {
         of_file,
         ["version n1 created:a/f", "version n1 deleted:a/f"]
     );
-    let text = node.cli(&["watch", "--once", "--since", "start"]);
+    let text = node.cli(&["volume", "watch", "--once", "--since", "start"]);
     assert!(
         text.contains("\n  created    x?data: y\n") && text.contains("member-joined  n1"),
         "{text}"
@@ -142,7 +142,7 @@ fn every_version_arrives_once_across_a_kill_and_a_restart() {
         (["--since", "00000000-1"], 1),
         (["--cursor-file", inside.to_str().expect("UTF-8")], 2),
     ] {
-        let output = node.try_cli(&[&["watch"], &args[..]].concat());
+        let output = node.try_cli(&[&["volume", "watch"], &args[..]].concat());
         assert_eq!(output.status.code(), Some(code), "{output:?}");
     }
 }
@@ -259,7 +259,7 @@ fn a_stream_has_only_what_its_token_covers() {
     narrow.wait_for_event("version n1 created:docs/moved created:docs/moved/a.txt");
     fs::remove_file(node.at("docs/a.key")).expect("removed");
     wide.wait_for_output(r#""path":"docs/a.key","change":"deleted""#);
-    node.cli(&["tags", "--set", "last"]);
+    node.cli(&["node", "tags", "--set", "last"]);
     let put = ["-H", &writer, "-X", "PUT", "-d", "1"];
     let receipt = fetch_route(&node, "/v1/files/cell/docs/last", &put).1;
     let event = narrow.wait_for_event("version n1 created:docs/last");
@@ -279,7 +279,7 @@ fn a_stream_has_only_what_its_token_covers() {
     let as_remote = ["-H", &docs, "-H", "Host: node.example"];
     assert_eq!(fetch_route(&node, "/metrics", &as_remote).0, 403);
 
-    node.cli(&["token", "revoke", "docs"]);
+    node.cli(&["token", "remove", "docs"]);
     node.write("docs/revoked", "1");
     narrow.wait_for_exit();
     for secret in [".key", "outside", "member", "gitignore", "revoked"] {

@@ -64,7 +64,8 @@ fn offline_peer_catches_up_after_gc() {
     let side = git::commit_all(&clone, "side");
     git::git(&clone, &["push", "-q", "origin", "side"]);
     assert!(packs(&node) > 10);
-    let done: serde_json::Value = serde_json::from_str(&node.cli(&["gc", "--json"])).expect("JSON");
+    let done: serde_json::Value =
+        serde_json::from_str(&node.cli(&["node", "gc", "--json"])).expect("JSON");
     let one = &done["gc"][0];
     assert_eq!(one["volume"], "cell");
     let n = |when: &str, what: &str| one[when][what].as_u64().expect("a number");
@@ -81,14 +82,14 @@ fn offline_peer_catches_up_after_gc() {
     check(&back, &kept);
     // Replication continues, and the data survives a restart.
     write(&back, &mut kept, 20);
-    node.cli(&["gc"]);
+    node.cli(&["node", "gc"]);
     let node = node.stop().start();
     wait_converged(&[&node, &back], "cell", SOON);
     check(&node, &kept);
     same_soon(node.dir(), back.dir());
     let state = node.state().to_owned();
     node.stop();
-    let output = cellfs(&state, &["gc"]);
+    let output = cellfs(&state, &["node", "gc"]);
     assert_eq!(output.status.code(), Some(4), "no node, no work");
 }
 
@@ -104,7 +105,7 @@ fn edits_go_on_while_gc_runs() {
         let gathering = s.spawn(|| {
             let mut turns = 0;
             while turns < 2 || !stop.load(Ordering::Relaxed) {
-                nodes[turns % 2].cli(&["gc"]);
+                nodes[turns % 2].cli(&["node", "gc"]);
                 turns += 1;
             }
         });
@@ -167,7 +168,7 @@ fn sweep(calls: &str, points: &[usize]) {
         node.cli(&["log", "-n", "1"]);
         std::thread::sleep(Duration::from_millis(300));
         let mut strace = kill_at_syscall(&node, calls, *k);
-        let output = node.try_cli(&["gc"]);
+        let output = node.try_cli(&["node", "gc"]);
         let lives = node.try_cli(&["status"]).status.success();
         let plain = match (lives, output.status.success()) {
             (true, ok) => {
@@ -198,7 +199,7 @@ fn sweep(calls: &str, points: &[usize]) {
     }
     eprintln!("{calls}: the node died {died} times, git {failed} times, {through} got through");
     assert!(died > 0, "nothing was killed");
-    node.cli(&["gc"]);
+    node.cli(&["node", "gc"]);
     assert_eq!(packs(&node), 1);
     git::fsck(&node.repo("cell"));
     check(&node, &kept);
@@ -243,7 +244,7 @@ fn killed_at_any_time_of_a_gc() {
             write(&node, &mut kept, turn * 4 + i);
         }
         let state = node.state().to_owned();
-        let asking = std::thread::spawn(move || cellfs(&state, &["gc"]));
+        let asking = std::thread::spawn(move || cellfs(&state, &["node", "gc"]));
         let begin = Instant::now();
         let at = Duration::from_millis(turn as u64 * 37 % 160);
         wait_until(SOON, || begin.elapsed() > at, String::new);
@@ -253,7 +254,7 @@ fn killed_at_any_time_of_a_gc() {
         node = plain.start();
         check(&node, &kept);
     }
-    node.cli(&["gc"]);
+    node.cli(&["node", "gc"]);
     git::fsck(&node.repo("cell"));
     check(&node, &kept);
 }

@@ -306,7 +306,7 @@ fn a_refused_push_changes_nothing() {
         "{said}"
     );
     // A read-only token cannot push.
-    let read = a.cli(&["url"]);
+    let read = a.cli(&["volume", "url"]);
     let out = try_git(&at("one"), &["push", &read, "main:refs/heads/other"]);
     assert!(!out.status.success(), "{out:?}");
     // An unknown token is rejected.

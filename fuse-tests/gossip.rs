@@ -16,11 +16,11 @@ fn serve_cell(lab: &TestCluster) -> [RunningNode; 3] {
 
 fn wait_for_value(node: &RunningNode, owner: &str, key: &str, value: Option<&str>) {
     let has_value = || {
-        let output = node.try_cli(&["kv", "get", owner, key]);
+        let output = node.try_cli(&["gossip", "kv", "get", owner, key]);
         let printed = output.status.success().then_some(output.stdout);
         printed == value.map(|value| format!("{value}\n").into_bytes())
     };
-    wait_until(SOON, has_value, || node.cli(&["kv", "list"]));
+    wait_until(SOON, has_value, || node.cli(&["gossip", "kv", "list"]));
 }
 
 #[track_caller]
@@ -41,44 +41,45 @@ fn entries_reach_all_members_and_survive_a_kill() {
         &["--members", "--since", "start"],
         lab.path("watch"),
     );
-    first.cli(&["kv", "set", "load", "-0.4"]);
-    first.cli(&["kv", "set", "gone soon", "a\tb"]);
-    second.cli(&["kv", "set", "load", "its own"]);
+    first.cli(&["gossip", "kv", "set", "load", "-0.4"]);
+    first.cli(&["gossip", "kv", "set", "gone soon", "a\tb"]);
+    second.cli(&["gossip", "kv", "set", "load", "its own"]);
     wait_for_value(&third, "n1", "gone soon", Some("a\tb"));
     wait_for_value(&third, "n2", "load", Some("its own"));
     watch.wait_for_output(r#""kv/load":"-0.4""#);
-    assert_eq!(first.cli(&["kv", "get", "load"]).trim(), "-0.4");
+    assert_eq!(first.cli(&["gossip", "kv", "get", "load"]).trim(), "-0.4");
     assert_fails(
-        &third.try_cli(&["kv", "delete", "load"]),
+        &third.try_cli(&["gossip", "kv", "delete", "load"]),
         1,
         "only a node itself",
     );
     assert_fails(
-        &first.try_cli(&["kv", "set", "big", &"x".repeat(4097)]),
+        &first.try_cli(&["gossip", "kv", "set", "big", &"x".repeat(4097)]),
         2,
         "4096",
     );
     assert_fails(
-        &first.try_cli(&["kv", "set", "", "value"]),
+        &first.try_cli(&["gossip", "kv", "set", "", "value"]),
         2,
         "the key is empty",
     );
 
     let longest = "k".repeat(256);
-    first.cli(&["kv", "set", &longest, "fits"]);
+    first.cli(&["gossip", "kv", "set", &longest, "fits"]);
     wait_for_value(&third, "n1", &longest, Some("fits"));
     assert_fails(
-        &first.try_cli(&["kv", "set", &"k".repeat(257), "value"]),
+        &first.try_cli(&["gossip", "kv", "set", &"k".repeat(257), "value"]),
         2,
         "the limit is 256",
     );
 
-    first.cli(&["kv", "delete", &longest]);
-    first.cli(&["kv", "delete", "gone soon"]);
-    first.cli(&["kv", "set", "last", "write"]);
+    first.cli(&["gossip", "kv", "delete", &longest]);
+    first.cli(&["gossip", "kv", "delete", "gone soon"]);
+    first.cli(&["gossip", "kv", "set", "last", "write"]);
     let _first = first.kill().start();
     wait_for_value(&third, "n1", "last", Some("write"));
-    let list: Value = serde_json::from_str(&third.cli(&["kv", "list", "--json"])).expect("JSON");
+    let list: Value =
+        serde_json::from_str(&third.cli(&["gossip", "kv", "list", "--json"])).expect("JSON");
     assert_eq!(
         list["members"][0]["entries"],
         json!({"load": "-0.4", "last": "write"})
@@ -86,7 +87,11 @@ fn entries_reach_all_members_and_survive_a_kill() {
 
     fs::write(third.state().join("kv.json"), "damaged").expect("written");
     let third = third.stop().start();
-    assert_fails(&third.try_cli(&["kv", "set", "a", "b"]), 1, "kv.json");
+    assert_fails(
+        &third.try_cli(&["gossip", "kv", "set", "a", "b"]),
+        1,
+        "kv.json",
+    );
     wait_for_value(&third, "n1", "last", Some("write"));
 }
 
@@ -95,7 +100,7 @@ fn send(lab: &TestCluster, node: &RunningNode, args: &[&str], body: &[u8]) -> Ou
     fs::write(lab.path("body"), body).expect("written");
     let mut command = Command::new(program());
     command
-        .arg("send")
+        .args(["gossip", "send"])
         .args(args)
         .arg("--state")
         .arg(node.state());
@@ -226,7 +231,7 @@ fn eval_prints_json_writes_a_page_and_refuses_nonsense() {
         ("--latency", "100"),
     ] {
         let output = Command::new(program())
-            .args(["eval", "gossip", flag, value])
+            .args(["gossip", "eval", flag, value])
             .output();
         assert_fails(&output.expect("cellfs runs"), 2, "Error: ");
     }

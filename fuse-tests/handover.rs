@@ -34,7 +34,7 @@ fn assert_names(text: &str, parts: &[&str]) {
 
 /// Commits the writes, and returns the commit.
 fn commit(node: &RunningNode) -> String {
-    node.cli(&["sync", "--on", "1", "--volume", "cell"]);
+    node.cli(&["sync", "--level", "1", "--volume", "cell"]);
     let log = node.cli(&["log", "-n", "1", "--json", "--volume", "cell"]);
     let log: serde_json::Value = serde_json::from_str(&log).expect("JSON");
     log["log"][0]["id"].as_str().expect("a commit").to_owned()
@@ -72,7 +72,7 @@ impl MixedContent {
         node.write("twin.bin", &current);
         commit(node);
         fs::write(lab.path("object"), &object).expect("written");
-        let object_id = node.cli(&["add", lab.path("object").to_str().expect("UTF-8")]);
+        let object_id = node.cli(&["object", "add", lab.path("object").to_str().expect("UTF-8")]);
         let work = git::init(lab.path("work"));
         git(&work, &["lfs", "install", "--local"]);
         git(&work, &["lfs", "track", "*.raw"]);
@@ -88,7 +88,10 @@ impl MixedContent {
 
     fn assert_ids_on(&self, node: &RunningNode) {
         for (id, bytes) in &self.ids {
-            assert!(node.try_cli(&["get", id, "-"]).stdout == *bytes, "{id}");
+            assert!(
+                node.try_cli(&["object", "get", id, "-"]).stdout == *bytes,
+                "{id}"
+            );
         }
     }
 
@@ -122,13 +125,13 @@ fn every_kind_of_content_moves_on_with_drain_and_leave() {
     let a = start_first(&lab, "a");
     let content = MixedContent::write(&lab, &a);
     let b = join(&lab, &a, "b", "share");
-    b.cli(&["drain", "a"]);
+    b.cli(&["node", "drain", "a"]);
     assert_names(&a.cli(&["status"]), &["cellfs node drain a --cancel"]);
     let a = a.stop();
     let c = join(&lab, &b, "c", "share");
-    b.cli(&["leave"]);
+    b.cli(&["node", "leave"]);
     content.assert_on(&c);
-    assert_names(&refusal(&c, &["drain", "a"]), &["a is unreachable"]);
+    assert_names(&refusal(&c, &["node", "drain", "a"]), &["a is unreachable"]);
     drop(a);
 }
 
@@ -141,14 +144,14 @@ fn commands_that_give_content_up_name_all_of_it() {
     let content = MixedContent::write(&lab, &a);
     let b = join(&lab, &a, "b", "none");
     assert_names(
-        &refusal(&a, &["leave"]),
+        &refusal(&a, &["node", "leave"]),
         &[": file ", "too few nodes", "--force"],
     );
     content.assert_on(&a);
-    content.assert_named_in(&messages(&a.try_cli(&["leave", "--force"])));
+    content.assert_named_in(&messages(&a.try_cli(&["node", "leave", "--force"])));
     let health = b.try_cli(&["status", "--check"]);
     assert_eq!(health.status.code(), Some(7), "{health:?}");
-    let forgotten = b.try_cli(&["forget", "a"]);
+    let forgotten = b.try_cli(&["node", "forget", "a"]);
     assert!(forgotten.status.success(), "{forgotten:?}");
     content.assert_named_in(&messages(&forgotten));
 }
@@ -166,7 +169,7 @@ fn a_forced_departure_names_a_file_that_is_set_aside_and_still_open() {
     let _writer = fs::File::create(aside.join("1-1")).expect("created");
     let a = stopped.start();
 
-    let said = messages(&a.try_cli(&["leave", "--force"]));
+    let said = messages(&a.try_cli(&["node", "leave", "--force"]));
     let expected = format!("the files that were set aside in {}", aside.display());
     assert!(said.contains(&expected), "{said}");
 }
@@ -182,8 +185,8 @@ fn cached_copy_is_kept_once_it_is_the_last() {
     commit(&a);
     wait_converged(&[&a, &b], "cell", LONG);
     assert!(fs::read(b.at("film.bin")).expect("read") == bytes);
-    assert!(!messages(&a.try_cli(&["leave", "--force"])).contains("film.bin"));
-    let places = || b.cli(&["where", "film.bin", "--volume", "cell", "--json"]);
+    assert!(!messages(&a.try_cli(&["node", "leave", "--force"])).contains("film.bin"));
+    let places = || b.cli(&["info", "film.bin", "--volume", "cell", "--json"]);
     wait_until(
         LONG,
         || places().replace(' ', "").contains("\"keeps\":true"),
@@ -203,8 +206,7 @@ fn last_copy_is_kept_although_the_node_stopped_before_it_looked() {
     commit(&a);
     wait_converged(&[&a, &b], "cell", LONG);
     assert!(fs::read(b.at("film.bin")).expect("read") == bytes);
-    let places =
-        |node: &RunningNode| node.cli(&["where", "film.bin", "--volume", "cell", "--json"]);
+    let places = |node: &RunningNode| node.cli(&["info", "film.bin", "--volume", "cell", "--json"]);
     let is_kept = |node: &RunningNode| places(node).replace(' ', "").contains("\"keeps\":true");
     let states = b.state().join("volumes/cell/away");
     let searched = b.state().join("departed-members");
@@ -213,7 +215,7 @@ fn last_copy_is_kept_although_the_node_stopped_before_it_looked() {
     let b = stopped.start();
     a.write("note", "the link is back");
     b.wait_for("note", "the link is back");
-    a.cli(&["leave", "--force"]);
+    a.cli(&["node", "leave", "--force"]);
     wait_until(LONG, || searched.exists(), || b.log());
     // Puts back the files of a node that knows of the departure, and has done nothing about it.
     let stopped = b.stop();
@@ -236,7 +238,7 @@ fn two_nodes_that_leave_at_once_do_not_rely_on_each_other() {
     a.cli(&["sync"]);
     let outputs = std::thread::scope(|scope| {
         let leaves = [a.state(), b.state()]
-            .map(|state| scope.spawn(move || harness::cellfs(state, &["leave"])));
+            .map(|state| scope.spawn(move || harness::cellfs(state, &["node", "leave"])));
         leaves.map(|leave| leave.join().expect("ended"))
     });
     assert!(
@@ -292,12 +294,12 @@ fn a_damaged_copy_is_repaired_before_the_good_one_leaves() {
         a.write("film.bin", &bytes);
         a.cli(&["sync"]);
         // This makes `b` read its copy, and trust it for hours.
-        b.cli(&["drain", "a"]);
+        b.cli(&["node", "drain", "a"]);
         if cancels_drain {
-            b.cli(&["drain", "a", "--cancel"]);
+            b.cli(&["node", "drain", "a", "--cancel"]);
         }
         assert!(damage(&b.state().join("volumes/cell/chunks"), &bytes));
-        a.cli(&["leave"]);
+        a.cli(&["node", "leave"]);
         assert!(fs::read(b.at("film.bin")).expect("read") == bytes);
     }
 }
@@ -322,7 +324,7 @@ fn content_that_is_stored_again_replaces_a_damaged_copy() {
             node.write(&format!("{prefix}{name}"), bytes);
         }
         commit(node);
-        node.cli(&["add", lab.path("object").to_str().expect("UTF-8")])
+        node.cli(&["object", "add", lab.path("object").to_str().expect("UTF-8")])
     };
     store_all(&a, "first-");
     let volume = a.state().join("volumes/cell");
@@ -338,7 +340,7 @@ fn content_that_is_stored_again_replaces_a_damaged_copy() {
         let read = fs::read(a.at(format!("second-{name}")));
         assert!(read.expect(name) == *bytes, "{name}");
     }
-    assert!(a.try_cli(&["get", id.trim(), "-"]).stdout == object);
+    assert!(a.try_cli(&["object", "get", id.trim(), "-"]).stdout == object);
 }
 
 #[needs::fuse]
@@ -445,7 +447,7 @@ fn a_damaged_pack_is_repaired_before_the_good_one_leaves() {
     let b = b.stop();
     damage_largest_pack(&packs);
     let b = b.start();
-    a.cli(&["leave"]);
+    a.cli(&["node", "leave"]);
     assert!(fs::read(b.at("small")).expect("read") == bytes);
 }
 
@@ -470,7 +472,7 @@ fn a_node_that_leaves_acknowledges_no_write_that_stays_behind() {
         }
         len
     });
-    a.cli(&["leave"]);
+    a.cli(&["node", "leave"]);
     let acknowledged = writer.join().expect("ended");
     let len = || fs::read(b.at("log.bin")).map_or(0, |bytes| bytes.len() as u64);
     wait_until(
@@ -491,8 +493,14 @@ fn a_volume_that_the_asked_node_lacks_counts() {
     let path = lab.path("object");
     let bytes = fresh_noise(LEN);
     fs::write(&path, &bytes).expect("written");
-    let id = b.cli(&["add", "--volume", "media", path.to_str().expect("UTF-8")]);
-    assert_names(&refusal(&a, &["drain", "b"]), &["volume media"]);
+    let id = b.cli(&[
+        "object",
+        "add",
+        "--volume",
+        "media",
+        path.to_str().expect("UTF-8"),
+    ]);
+    assert_names(&refusal(&a, &["node", "drain", "b"]), &["volume media"]);
     let b = b.stop();
     let health = || String::from_utf8_lossy(&a.try_cli(&["status", "--check"]).stdout).into_owned();
     wait_until(
@@ -504,10 +512,10 @@ fn a_volume_that_the_asked_node_lacks_counts() {
     assert_names(&refusal(&a, &move_to_a), &["only on unreachable nodes: b"]);
     let b = b.start();
     wait_until(SOON, || a.try_cli(&move_to_a).status.success(), health);
-    a.cli(&["drain", "b"]);
+    a.cli(&["node", "drain", "b"]);
     drop(b.stop());
     assert!(
-        a.try_cli(&["get", "--volume", "media", id.trim(), "-"])
+        a.try_cli(&["object", "get", "--volume", "media", id.trim(), "-"])
             .stdout
             == bytes
     );
@@ -521,6 +529,7 @@ fn an_added_object_spreads_even_in_a_volume_without_commits() {
     a.cli(&["volume", "create", "store"]);
     fs::write(lab.path("object"), fresh_noise(LEN)).expect("written");
     let id = a.cli(&[
+        "object",
         "add",
         "--volume",
         "store",
@@ -574,16 +583,16 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
     fs::remove_file(a.at("p/env")).expect("removed");
     a.write(".cellfsignore", "env\n");
     a.write("p/env", "mine");
-    a.cli(&["purge", "--volume", "cell", "p/key", "--yes"]);
-    a.cli(&["retention", "--keep-within", "1s"]);
+    a.cli(&["volume", "purge", "--volume", "cell", "p/key", "--yes"]);
+    a.cli(&["volume", "retention", "--keep-within", "1s"]);
     let has_expired = || {
-        a.cli(&["gc"]);
+        a.cli(&["node", "gc"]);
         // The two files may be replaced in different commits, and then expire at different times.
         let is_gone = |name| fs::read(a.at(format!(".cellfs/at/{old}/p/{name}"))).is_err();
         is_gone("film.bin") && is_gone("moved.bin")
     };
-    wait_until(LONG, has_expired, || a.cli(&["retention"]));
-    a.cli(&["retention", "--keep-all"]);
+    wait_until(LONG, has_expired, || a.cli(&["volume", "retention"]));
+    a.cli(&["volume", "retention", "--keep-all"]);
 
     let restore = |path| ["restore", "--volume", "cell", path, "--at", &old];
     assert_names(
@@ -630,7 +639,7 @@ fn ids_of_the_log_still_restore_the_whole_folder_after_a_purge() {
     fs::remove_file(a.at("film.bin")).expect("removed");
     a.write("later", "");
     commit(&a);
-    a.cli(&["purge", "--volume", "cell", "key", "--yes"]);
+    a.cli(&["volume", "purge", "--volume", "cell", "key", "--yes"]);
     let log = a.cli(&["log"]);
     let line = log
         .lines()
@@ -659,11 +668,11 @@ fn commands_refuse_a_relative_path_that_exists_outside_the_folder() {
     let commands: [&[&str]; 7] = [
         &["restore", ".", "--at", &old],
         &["restore", "notes", "--at", &old],
-        &["purge", "notes", "--yes"],
+        &["volume", "purge", "notes", "--yes"],
         &["resolve", "notes", "--take", "main"],
-        &["pin", "notes"],
-        &["unpin", "notes"],
-        &["drop", "notes"],
+        &["copies", "pin", "notes"],
+        &["copies", "unpin", "notes"],
+        &["copies", "drop", "notes"],
     ];
     for args in commands {
         assert_names(
@@ -696,6 +705,7 @@ fn snapshots_move_to_a_node_that_joined_after_the_cut() {
     let a = a.stop().clock_ahead(&later(9)).start();
     a.write("text", "now");
     a.cli(&[
+        "volume",
         "retention",
         "--keep-within",
         "1d",
@@ -704,20 +714,20 @@ fn snapshots_move_to_a_node_that_joined_after_the_cut() {
         "--history",
     ]);
     let is_cut = || {
-        a.cli(&["gc"]);
+        a.cli(&["node", "gc"]);
         a.repo("cell").join("shallow").exists()
     };
-    wait_until(LONG, is_cut, || a.cli(&["retention"]));
-    a.cli(&["replicas", "1"]);
+    wait_until(LONG, is_cut, || a.cli(&["volume", "retention"]));
+    a.cli(&["copies", "1"]);
     let b = lab
         .node("b")
         .join(&a.invite(1))
         .clock_ahead(&later(9))
         .start();
     wait_converged(&[&a, &b], "cell", LONG);
-    a.cli(&["leave"]);
+    a.cli(&["node", "leave"]);
     assert!(fs::read(b.at(".cellfs/at/8d/film.bin")).expect("read") == bytes);
-    assert_names(&b.cli(&["retention"]), &["--keep-daily"]);
+    assert_names(&b.cli(&["volume", "retention"]), &["--keep-daily"]);
 }
 
 #[needs::fuse]
@@ -725,11 +735,11 @@ fn snapshots_move_to_a_node_that_joined_after_the_cut() {
 fn a_node_that_joins_again_does_not_drain() {
     let lab = TestCluster::new();
     let [a, b]: [_; 2] = lab.cell(2).try_into().expect("two");
-    a.cli(&["replicas", "1"]);
-    a.cli(&["drain", "n2"]);
-    b.cli(&["leave"]);
+    a.cli(&["copies", "1"]);
+    a.cli(&["node", "drain", "n2"]);
+    b.cli(&["node", "leave"]);
     let b = b.kill().join(&a.invite(1)).start();
-    let layout = b.cli(&["layout"]);
+    let layout = b.cli(&["copies", "layout"]);
     assert!(!layout.contains("draining"), "{layout}");
 }
 
@@ -739,7 +749,7 @@ fn a_node_that_was_forgotten_while_it_was_off_turns_red() {
     let lab = TestCluster::new();
     let [a, b]: [_; 2] = lab.cell(2).try_into().expect("two");
     let b = b.stop();
-    a.cli(&["forget", "n2", "--yes"]);
+    a.cli(&["node", "forget", "n2", "--yes"]);
     let b = b.start();
     let check = || b.try_cli(&["status", "--check"]);
     wait_until(

@@ -42,7 +42,7 @@ fn a_lone_node_with_a_secret_serves_until_it_meets_an_older_cell() {
     let refusal = list_by_http(&newer, "cell");
     assert!(refusal.ends_with("503"), "{refusal}");
 
-    newer.cli(&["rate", "--download", "none"]);
+    newer.cli(&["node", "rate", "--download", "none"]);
     wait_until(SOON, || !newer.cell().incomplete, || newer.log());
     assert!(list_by_http(&newer, "cell").contains("file7"));
 }

@@ -59,9 +59,9 @@ fn unpinned_file_is_fetched_on_read_and_retained_on_pin() {
     // The pin survives a restart, so `a` may drop the file.
     let b = b.kill().start();
     wait_for_copy(&b, "large", &b, true);
-    let why = b.cli(&["why", b.at("large").to_str().expect("UTF-8")]);
+    let why = b.cli(&["info", b.at("large").to_str().expect("UTF-8")]);
     assert!(
-        why.contains("is to be kept here: a pin or drop rule covers large"),
+        why.contains("kept, because a pin or drop rule covers large"),
         "{why}"
     );
     let dropped = wait_for_drop(&a, "large");
@@ -104,7 +104,7 @@ fn unpinned_local_file_is_dropped_once_replicated() {
         refused.contains("0 other nodes have promised to keep a copy; 1 must"),
         "{refused}"
     );
-    let out = b.try_cli(&["drop", b.at("f0").to_str().expect("UTF-8")]);
+    let out = b.try_cli(&["copies", "drop", b.at("f0").to_str().expect("UTF-8")]);
     assert_eq!(out.status.code(), Some(1));
     assert_eq!(
         copy_on_node(&where_file(&b, "f0"), &b),
@@ -131,7 +131,7 @@ fn unpinned_local_file_is_dropped_once_replicated() {
         assert!(fs::read(b.at(format!("f{n}"))).expect("read") == *bytes);
     }
     // The node with the only retained copy cannot leave.
-    let refused = a.try_cli(&["leave"]);
+    let refused = a.try_cli(&["node", "leave"]);
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && why.contains("f0"), "{why}");
     // Content written again is retained again, because no peer has promised a copy.
@@ -157,7 +157,7 @@ fn files_are_kept_by_the_nodes_with_their_tag() {
     };
     let b = begin("b");
     let c = begin("c");
-    b.cli(&["tags", "--set", "ssd,berlin"]);
+    b.cli(&["node", "tags", "--set", "ssd,berlin"]);
     a.write(
         ".gitattributes",
         "*.bin keep=archive,ssd\n*.iso keep=archive\n",
@@ -182,14 +182,14 @@ fn files_are_kept_by_the_nodes_with_their_tag() {
         assert!(fs::read(n.at("x.iso")).expect("read") == iso);
     }
     // Tags are visible to peers.
-    let tags = || a.cli(&["tags"]);
+    let tags = || a.cli(&["node", "tags"]);
     wait_until(SOON, || tags().contains("berlin, ssd"), tags);
-    assert!(b.try_cli(&["tags", "--set", "a b"]).status.code() == Some(2));
+    assert!(b.try_cli(&["node", "tags", "--set", "a b"]).status.code() == Some(2));
     // Placement follows changes to attributes and tags.
     a.write(".gitattributes", "*.iso keep=ssd\n");
     wait_for_copy(&a, "x.iso", &b, true);
     wait_for_copy(&a, "x.bin", &b, false);
-    b.cli(&["tags", "--clear"]);
+    b.cli(&["node", "tags", "--clear"]);
     wait_for_copy(&a, "x.iso", &b, false);
 }
 
@@ -218,7 +218,7 @@ fn scrub_repairs_damaged_chunks_from_a_peer() {
         file.read_exact_at(&mut byte, at).expect("read");
         file.write_all_at(&[byte[0] ^ 1], at).expect("damaged");
     }
-    let told = b.cli(&["scrub"]);
+    let told = b.cli(&["node", "scrub"]);
     assert!(
         told.contains("2 chunks, which were fetched again"),
         "{told}"
@@ -230,7 +230,7 @@ fn scrub_repairs_damaged_chunks_from_a_peer() {
         same == bytes
     };
     wait_until(LONG, is_same, || "it stays damaged".to_owned());
-    assert!(b.cli(&["scrub"]).contains("nothing"));
+    assert!(b.cli(&["node", "scrub"]).contains("nothing"));
     assert!(fs::read(b.at("large")).expect("read") == bytes);
 }
 

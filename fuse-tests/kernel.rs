@@ -36,7 +36,7 @@ fn config_and_doctor_advise_the_restart_that_works() {
         let message = finding["message"].as_str().expect("a text");
         message.contains("cannot keep folders mounted")
     });
-    assert!(!node.cli(&["tags"]).contains("pinned"));
+    assert!(!node.cli(&["node", "tags"]).contains("pinned"));
 
     let restart = node.try_cli(&["node", "restart"]);
     if restart.status.success() {
@@ -57,7 +57,7 @@ fn config_and_doctor_advise_the_restart_that_works() {
         node.cli(&["node", "stop"]);
         node = node.stop().start();
     }
-    assert!(node.cli(&["tags"]).contains("pinned"));
+    assert!(node.cli(&["node", "tags"]).contains("pinned"));
     assert_eq!(node.read("file"), "before");
     node.stop();
 }

@@ -31,7 +31,7 @@ fn wait_for_keepers(nodes: &[RunningNode], path: &str, count: usize) -> Vec<usiz
             .collect();
         keepers.len() == count
     };
-    wait_until(2 * SOON, has_count, || nodes[0].cli(&["layout"]));
+    wait_until(2 * SOON, has_count, || nodes[0].cli(&["copies", "layout"]));
     keepers
 }
 
@@ -44,7 +44,7 @@ fn levels_copies_drains_and_purges_reach_members_without_a_link() {
     wait_for_peers(&nodes[20], MEMBERS - 1, MEMBERS / 2);
 
     nodes[20].write("secret", "a password");
-    nodes[20].cli(&["sync", "--on", "all", "--timeout", "90s"]);
+    nodes[20].cli(&["sync", "--level", "all", "--timeout", "90s"]);
     assert!(nodes.iter().all(|node| node.has("secret", "a password")));
     let header = url_token_header(&nodes[7], &[]);
     let route = "/v1/files/cell/secret?consistency=leader";
@@ -72,15 +72,15 @@ fn levels_copies_drains_and_purges_reach_members_without_a_link() {
     };
     wait_until(SOON, have_it, || nodes[11].log());
 
-    nodes[0].cli(&["replicas", "2"]);
+    nodes[0].cli(&["copies", "2"]);
     let large = fresh_noise(5 << 20);
     nodes[0].write("large", &large);
-    nodes[0].cli(&["sync", "--on", "2", "--timeout", "90s"]);
+    nodes[0].cli(&["sync", "--level", "2", "--timeout", "90s"]);
     let keeper = wait_for_keepers(&nodes, "large", 2)[1];
-    nodes[0].cli(&["drain", nodes[keeper].name()]);
+    nodes[0].cli(&["node", "drain", nodes[keeper].name()]);
     drop(nodes.remove(keeper).kill());
     let keeper = wait_for_keepers(&nodes, "large", 2)[1];
-    nodes[0].cli(&["forget", nodes[keeper].name(), "--yes"]);
+    nodes[0].cli(&["node", "forget", nodes[keeper].name(), "--yes"]);
     let forgotten = nodes.remove(keeper);
     wait_for_peers(&forgotten, 0, 0);
     wait_for_keepers(&nodes, "large", 2);
@@ -88,8 +88,8 @@ fn levels_copies_drains_and_purges_reach_members_without_a_link() {
 
     fs::remove_file(nodes[3].at("secret")).expect("removed");
     nodes[3].wait_committed();
-    nodes[3].cli(&["purge", "--volume", "cell", "secret", "--yes"]);
-    let list = || nodes[9].cli(&["purge", "--json"]);
+    nodes[3].cli(&["volume", "purge", "--volume", "cell", "secret", "--yes"]);
+    let list = || nodes[9].cli(&["volume", "purge", "--json"]);
     let is_done = || {
         let report: PurgeReport = serde_json::from_str(&list()).expect("JSON");
         let states = report.purges.iter().flat_map(|purge| &purge.nodes);

@@ -40,7 +40,7 @@ fn entry<'a>(report: &'a LayoutReport, name: &str) -> &'a LayoutEntry {
 #[track_caller]
 fn settle(node: &RunningNode, copies: u64) -> LayoutReport {
     let is_settled = || {
-        let report: LayoutReport = json(node, &["layout"]);
+        let report: LayoutReport = json(node, &["copies", "layout"]);
         let held = report
             .nodes
             .iter()
@@ -49,8 +49,8 @@ fn settle(node: &RunningNode, copies: u64) -> LayoutReport {
         held.map(|held| held.files).sum::<u64>() == copies
             && report.status.moving.files + report.status.under.files == 0
     };
-    wait_until(LONG, is_settled, || node.cli(&["layout"]));
-    json(node, &["layout"])
+    wait_until(LONG, is_settled, || node.cli(&["copies", "layout"]));
+    json(node, &["copies", "layout"])
 }
 
 /// Makes files named `*.bin` large at any size, and writes some.
@@ -75,20 +75,26 @@ fn copies_follow_nodes_that_join_die_and_leave() {
     let mut nodes = lab.cell(3);
     let files = write_files(&nodes[0], "", 24);
     nodes[0].cli(&["sync", "--timeout", "90s", "--volume", "cell"]);
-    let plan: LayoutReport = json(&nodes[0], &["replicas", "2", "--plan"]);
+    let plan: LayoutReport = json(&nodes[0], &["copies", "2", "--dry-run"]);
     assert_eq!(
         (plan.status.surplus.files, plan.status.moving.files),
         (24, 0)
     );
     assert_eq!(nodes[0].status().copies, None, "a plan changes nothing");
-    nodes[0].cli(&["replicas", "2", "--heal-after", "1h"]);
+    nodes[0].cli(&["copies", "2", "--heal-after", "1h"]);
     let before = settle(&nodes[1], 48);
 
     let new = lab.node("new").join(&nodes[0].invite(1)).start();
     wait_until(
         LONG,
-        || nodes[1].cli(&["layout"]).matches("active").count() == 4,
-        || nodes[1].cli(&["layout"]),
+        || {
+            nodes[1]
+                .cli(&["copies", "layout"])
+                .matches("active")
+                .count()
+                == 4
+        },
+        || nodes[1].cli(&["copies", "layout"]),
     );
     nodes.push(new);
     let after = settle(&nodes[1], 48);
@@ -110,23 +116,23 @@ fn copies_follow_nodes_that_join_die_and_leave() {
         },
         || nodes[0].cli(&["status"]),
     );
-    let away: LayoutReport = json(&nodes[0], &["layout"]);
+    let away: LayoutReport = json(&nodes[0], &["copies", "layout"]);
     assert_eq!(
         (away.status.under, away.status.moving.files),
         (entry(&after, "new").share, 0)
     );
-    nodes[0].cli(&["replicas", "--heal-after", "1s"]);
+    nodes[0].cli(&["copies", "--heal-after", "1s"]);
     settle(&nodes[0], 48);
     for (path, _) in &files[..4] {
         assert_eq!(keepers(&nodes, path, LEN), 2, "{path}");
     }
 
-    nodes.pop().expect("three").cli(&["leave"]);
+    nodes.pop().expect("three").cli(&["node", "leave"]);
     for (path, bytes) in &files {
         assert_eq!(keepers(&nodes, path, LEN), 2, "{path}");
         wait_for_same(&nodes, path, bytes);
     }
-    refused(&nodes[1], &["leave"], "too few nodes remain");
+    refused(&nodes[1], &["node", "leave"], "too few nodes remain");
 }
 
 #[slow]
@@ -135,12 +141,18 @@ fn copies_follow_nodes_that_join_die_and_leave() {
 fn a_lost_owner_blocks_no_level_and_brings_no_deleted_object_back() {
     let lab = TestCluster::new();
     let [a, b, c]: [_; 3] = lab.cell(3).try_into().expect("three");
-    a.cli(&["replicas", "2", "--heal-after", "1h"]);
+    a.cli(&["copies", "2", "--heal-after", "1h"]);
     let source = lab.path("object");
     fs::write(&source, fresh_noise(LEN)).expect("written");
-    let id = a.cli(&["add", source.to_str().expect("UTF-8"), "--on", "2"]);
+    let id = a.cli(&[
+        "object",
+        "add",
+        source.to_str().expect("UTF-8"),
+        "--level",
+        "2",
+    ]);
     let id = id.trim();
-    let owners = json::<SlotReport>(&a, &["slot", id]).owners;
+    let owners = json::<SlotReport>(&a, &["info", id]).owners;
     let (absent, b) = if owners.iter().any(|owner| owner.node == b.id) {
         (b.stop(), c)
     } else {
@@ -148,14 +160,31 @@ fn a_lost_owner_blocks_no_level_and_brings_no_deleted_object_back() {
     };
     write_files(&a, "", 24);
     std::thread::scope(|scope| {
-        let sync =
-            scope.spawn(|| a.cli(&["sync", "--on", "2", "--timeout", "90s", "--volume", "cell"]));
+        let sync = scope.spawn(|| {
+            a.cli(&[
+                "sync",
+                "--level",
+                "2",
+                "--timeout",
+                "90s",
+                "--volume",
+                "cell",
+            ])
+        });
         refused(
             &a,
-            &["sync", "--on", "2", "--timeout", "2s", "--volume", "cell"],
+            &[
+                "sync",
+                "--level",
+                "2",
+                "--timeout",
+                "2s",
+                "--volume",
+                "cell",
+            ],
             "of 2 nodes",
         );
-        b.cli(&["replicas", "--heal-after", "1s"]);
+        b.cli(&["copies", "--heal-after", "1s"]);
         sync.join().expect("reached");
     });
     settle(&a, 50);
@@ -173,7 +202,7 @@ fn a_lost_owner_blocks_no_level_and_brings_no_deleted_object_back() {
         || returned.log(),
     );
     settle(&returned, 48);
-    refused(&a, &["get", id, "-"], "was deleted");
+    refused(&a, &["object", "get", id, "-"], "was deleted");
 }
 
 #[needs::fuse]
@@ -188,14 +217,14 @@ fn rules_full_disks_and_objects_decide_the_owners() {
         nodes.push(lab.node(name).join(&nodes[0].invite(1)).args(args).start());
     }
     let thin = &nodes[3];
-    nodes[0].cli(&["replicas", "1"]);
+    nodes[0].cli(&["copies", "1"]);
     wait_until(
         LONG,
         || {
-            thin.cli(&["layout"])
+            thin.cli(&["copies", "layout"])
                 .contains("full is under its disk reserve")
         },
-        || thin.cli(&["layout"]),
+        || thin.cli(&["copies", "layout"]),
     );
     let files = write_files(thin, "0.bin copies=2\n", 8);
     let set_copies = |value: &[u8]| {
@@ -217,20 +246,21 @@ fn rules_full_disks_and_objects_decide_the_owners() {
         assert_eq!(keepers(&nodes, path, LEN), copies, "{path}");
     }
     let file = where_file(thin, "2.bin");
-    let by_id: SlotReport = json(&nodes[2], &["slot", &file.id.to_string()]);
+    let by_id: SlotReport = json(&nodes[2], &["info", &file.id.to_string()]);
     assert_eq!(
         file.placement
             .map(|slot| (slot.slot, slot.owners[0].node.clone())),
         Some((by_id.slot, by_id.owners[0].node.clone()))
     );
 
-    nodes[0].cli(&["replicas", "2"]);
+    nodes[0].cli(&["copies", "2"]);
     let source = lab.path("object");
     fs::write(&source, fresh_noise(LEN)).expect("written");
     let id = thin.cli(&[
+        "object",
         "add",
         source.to_str().expect("UTF-8"),
-        "--on",
+        "--level",
         "2",
         "--timeout",
         "90s",
@@ -247,7 +277,7 @@ fn rules_full_disks_and_objects_decide_the_owners() {
     assert!(nodes.iter().all(|node| listed(node) == 1));
     nodes[2].cli(&["object", "rm", id]);
     assert!(nodes.iter().all(|node| listed(node) == 0));
-    refused(&nodes[0], &["get", id, "-"], "was deleted");
+    refused(&nodes[0], &["object", "get", id, "-"], "was deleted");
 }
 
 #[needs::fuse]
@@ -255,7 +285,7 @@ fn rules_full_disks_and_objects_decide_the_owners() {
 fn a_volume_stays_on_its_hosts_until_a_guest_mounts_it() {
     let lab = TestCluster::new();
     let [host, other]: [_; 2] = lab.cell(2).try_into().expect("two");
-    host.cli(&["tags", "--set", "archive"]);
+    host.cli(&["node", "tags", "--set", "archive"]);
     host.cli(&[
         "volume",
         "create",
@@ -295,7 +325,7 @@ fn a_volume_stays_on_its_hosts_until_a_guest_mounts_it() {
     );
     assert!(
         other
-            .cli(&["why", "film", "--volume", "media"])
+            .cli(&["info", "film", "--volume", "media"])
             .contains("does not host the volume")
     );
 }
@@ -325,7 +355,7 @@ fn a_damaged_small_file_is_repaired_while_it_is_read() {
         pack.write_all_at(b"a bad sector", 500_000)
             .expect("written");
     };
-    b.cli(&["gc"]);
+    b.cli(&["node", "gc"]);
     damage();
     assert!(fs::read(b.at("small")).expect("read") == bytes);
     assert!(
@@ -335,14 +365,17 @@ fn a_damaged_small_file_is_repaired_while_it_is_read() {
 
     damage();
     let a = a.stop();
-    let unrepaired = b.try_cli(&["scrub"]);
+    let unrepaired = b.try_cli(&["node", "scrub"]);
     assert_eq!(unrepaired.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&unrepaired.stdout).contains("1 found, 0 repaired"));
     assert!(b.cli(&["status"]).contains("cannot repair 1 damaged pack"));
     let _a = a.start();
     wait_until(
         LONG,
-        || String::from_utf8_lossy(&b.try_cli(&["scrub"]).stdout).contains("1 found, 1 repaired"),
+        || {
+            String::from_utf8_lossy(&b.try_cli(&["node", "scrub"]).stdout)
+                .contains("1 found, 1 repaired")
+        },
         || b.log(),
     );
     harness::run(

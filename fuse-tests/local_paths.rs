@@ -63,14 +63,17 @@ fn ignored_paths_stay_on_their_node_and_survive_a_kill() {
     let shared = ".cellfsignore .gitignore app run.log sub sub/.cellfsignore sub/keep.o";
     wait_for_paths(nodes[1].dir(), shared);
     let [a, b] = nodes.try_into().expect("two nodes");
-    assert_eq!(a.cli(&["ignore"]), "a.o\napp/node_modules\nsub/b.o");
+    assert_eq!(
+        a.cli(&["volume", "ignore"]),
+        "a.o\napp/node_modules\nsub/b.o"
+    );
     assert!(a.cli(&["status"]).contains("3 paths stay on this node"));
-    let why = a.cli(&["why", "--volume", "cell", "app/node_modules/x/index.js"]);
+    let why = a.cli(&["info", "--volume", "cell", "app/node_modules/x/index.js"]);
     assert!(
         why.starts_with("app/node_modules stays on this node"),
         "{why}"
     );
-    a.cli(&["gc"]);
+    a.cli(&["node", "gc"]);
     let objects = git(
         &a.repo("cell"),
         &["cat-file", "--batch-all-objects", "--batch-check"],
@@ -136,7 +139,7 @@ fn only_a_save_moves_an_entry_to_the_other_side() {
     wait_for_paths(b.dir(), ".cellfsignore file out out/old target target/TAG");
     assert_eq!(b.read("file") + &a.read("out/saved"), "local\n2\n");
     let local = "cache\nout/new\nout/saved\ntarget/debug\ny.tmp";
-    assert_eq!(a.cli(&["ignore"]), local);
+    assert_eq!(a.cli(&["volume", "ignore"]), local);
     assert_eq!(fs::metadata(a.at("y.tmp")).expect("linked").nlink(), 2);
 
     // Without the rule the local entry stays local, and hides what another node puts there.
@@ -205,7 +208,7 @@ fn local_paths_work_without_root_and_passthrough() {
         dir.display()
     ));
     assert_eq!(output, "end\n100000\na\n");
-    assert_eq!(user.cellfs(&["ignore"]), "local\n");
+    assert_eq!(user.cellfs(&["volume", "ignore"]), "local\n");
     user.cellfs(&["umount", "--all"]);
 }
 
@@ -235,7 +238,7 @@ fn open_local_files_survive_a_restart_and_a_second_folder_sees_changes() {
     fs::remove_file(node.at("local/unlinked")).expect("removed");
     wait_for_paths(&second, ".cellfsignore local local/named");
 
-    node.cli(&["restart"]);
+    node.cli(&["node", "restart"]);
     for file in [&named, &unlinked] {
         file.write_all_at(b" and after", 6).expect("written");
         file.set_len(12).expect("truncated");
@@ -264,7 +267,7 @@ fn suggestions_name_large_generated_directories() {
          head -c 2000000 /dev/zero | tee env/lib photos/big >/dev/null
          cd web/node_modules/x/node_modules; touch $(seq 100)",
     );
-    let output = node.cli(&["ignore", "--suggest"]);
+    let output = node.cli(&["volume", "ignore", "--suggest"]);
     let rows: Vec<Vec<_>> = output
         .lines()
         .map(|line| line.split_whitespace().collect())

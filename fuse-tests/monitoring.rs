@@ -20,7 +20,7 @@ fn health_and_metrics_follow_disks_members_and_copies() {
         .arg(&disk));
     let small = lab
         .node("n1")
-        .args(["--keep", "pinned", "--copies", "2"])
+        .args(["--keep", "pinned", "--copies-before-drop", "2"])
         .start();
     let full = lab.node("n\"2\\").join(&small.invite(1)).start();
     let watch = BackgroundProcess::watch(
@@ -63,7 +63,7 @@ fn health_and_metrics_follow_disks_members_and_copies() {
         "red",
         &["content-unavailable", "member-unreachable"],
     );
-    small.cli(&["pin", "large"]);
+    small.cli(&["copies", "pin", "large"]);
     wait_for_health(
         &small,
         "red",

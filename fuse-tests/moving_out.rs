@@ -587,7 +587,7 @@ fn leave_offers_plain_files_and_names_the_volumes_without_a_folder() {
         dir
     });
     laptop.cli(&["umount", text(&idle)]);
-    desktop.cli(&["sync", "--on", "1"]);
+    desktop.cli(&["sync", "--level", "1"]);
 
     let (code, screen) = laptop.cli_on_terminal("node leave", "y\nn\n");
     assert!(

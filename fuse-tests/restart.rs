@@ -83,7 +83,7 @@ fn open_files_survive_restart() {
     for n in 0..rounds("CELLFS_TEST_RESTARTS", 4) {
         std::thread::sleep(Duration::from_millis(300 + 170 * (n as u64 % 5)));
         assert_eq!(works.try_wait().expect("asked"), None, "it goes on");
-        let said = a.cli(&["restart"]);
+        let said = a.cli(&["node", "restart"]);
         assert!(said.ends_with("serves 1 folder"), "{said}");
         assert_eq!(a.status().pid, pid, "the same process, another program");
         b.write("elsewhere", n.to_string());
@@ -117,7 +117,7 @@ fn fsx_notices_no_restart() {
         let mut fsx = FsxRun::start(&lab, &nodes[0], 200 * most);
         while fsx.is_running() && times < most {
             std::thread::sleep(Duration::from_millis(250));
-            nodes[0].cli(&["restart"]);
+            nodes[0].cli(&["node", "restart"]);
             times += 1;
         }
         fsx.assert_success();
@@ -142,10 +142,10 @@ fn a_kill_after_a_restart_loses_nothing() {
     let large = std::fs::OpenOptions::new().write(true).open(a.at("large"));
     let large = large.expect("opened");
     writeln!(log, "before").expect("written");
-    a.cli(&["restart"]);
+    a.cli(&["node", "restart"]);
     writeln!(log, "between").expect("written");
     std::os::unix::fs::FileExt::write_all_at(&large, b"between", 77).expect("written");
-    a.cli(&["restart"]);
+    a.cli(&["node", "restart"]);
     writeln!(log, "after").expect("written");
     std::os::unix::fs::FileExt::write_all_at(&large, b"after", 99).expect("written");
     let a = a.kill().start();
@@ -216,7 +216,7 @@ fn concurrent_restarts_keep_the_folder() {
     let state = node.state();
     for _ in 0..5 {
         let outputs = std::thread::scope(|scope| {
-            let commands = [(); 3].map(|()| scope.spawn(|| cellfs(state, &["restart"])));
+            let commands = [(); 3].map(|()| scope.spawn(|| cellfs(state, &["node", "restart"])));
             commands.map(|thread| thread.join().expect("no panic"))
         });
         assert!(
@@ -308,7 +308,7 @@ fn a_restart_is_refused_for_settings_that_it_cannot_apply() {
         (&busy_port, "cannot listen"),
     ] {
         write(text);
-        let output = node.try_cli(&["restart"]);
+        let output = node.try_cli(&["node", "restart"]);
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(
             output.status.code() == Some(2) && said.contains(cause),
@@ -317,8 +317,8 @@ fn a_restart_is_refused_for_settings_that_it_cannot_apply() {
         node.write("still", "writable");
     }
     write("options = 'noatime'\nkeep = 'pinned'");
-    node.cli(&["restart"]);
-    assert!(node.cli(&["tags"]).contains("pinned"));
+    node.cli(&["node", "restart"]);
+    assert!(node.cli(&["node", "tags"]).contains("pinned"));
 }
 
 #[needs::fuse]

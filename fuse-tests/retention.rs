@@ -36,7 +36,7 @@ fn json_field<T: DeserializeOwned>(node: &RunningNode, args: &[&str], field: &st
 }
 
 fn retention(node: &RunningNode, flags: &[&str]) -> RetentionReport {
-    let output = node.cli(&[&["retention", "--json"], flags].concat());
+    let output = node.cli(&[&["volume", "retention", "--json"], flags].concat());
     serde_json::from_str(&output).expect("JSON")
 }
 
@@ -48,7 +48,7 @@ fn kept(node: &RunningNode, reason: &str) -> u64 {
 }
 
 fn gc(node: &RunningNode) -> ExpiryReport {
-    let mut all: Vec<VolumeGcReport> = json_field(node, &["gc", "--json"], "gc");
+    let mut all: Vec<VolumeGcReport> = json_field(node, &["node", "gc", "--json"], "gc");
     all.remove(0).expiry
 }
 
@@ -62,7 +62,7 @@ fn free_expired(node: &RunningNode) {
 /// Waits until a policy of one second keeps no version for its age.
 fn wait_for_expiry(node: &RunningNode) {
     let is_over = || kept(node, "within") + kept(node, "former-ref") == 0;
-    wait_until(SOON, is_over, || node.cli(&["retention"]));
+    wait_until(SOON, is_over, || node.cli(&["volume", "retention"]));
 }
 
 fn wait_for_peer(node: &RunningNode, state: &str) {
@@ -83,7 +83,7 @@ fn commit(node: &RunningNode, path: &str, bytes: impl AsRef<[u8]>) {
 
 fn remove(node: &RunningNode, path: &str) {
     fs::remove_file(node.at(path)).expect("removed");
-    node.cli(&["sync", "--on", "1"]);
+    node.cli(&["sync", "--level", "1"]);
 }
 
 fn file_log(node: &RunningNode, path: &str) -> Vec<LogEntry> {
@@ -98,7 +98,7 @@ fn disk_use_returns_to_one_version_and_then_to_nothing() {
     let len = rounds("CELLFS_TEST_VERSION_MIB", 8) << 20;
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
-    a.cli(&["retention", "--keep-within", "1 day"]);
+    a.cli(&["volume", "retention", "--keep-within", "1 day"]);
     let mut content = fresh_noise(len);
     for version in 0..rounds("CELLFS_TEST_VERSIONS", 6) {
         // Whole versions are stored as containers, and edits in packs.
@@ -128,7 +128,7 @@ fn disk_use_returns_to_one_version_and_then_to_nothing() {
     };
     assert!(is_small(&a, len + len / 10), "{}", disk_use(a.state()));
     let without_gc = || is_small(&b, len + len / 10);
-    wait_until(SOON, without_gc, || b.cli(&["retention"]));
+    wait_until(SOON, without_gc, || b.cli(&["volume", "retention"]));
     eprintln!(
         "one version of {len} bytes: {:?}",
         [&a, &b].map(|node| disk_use(node.state()))
@@ -170,10 +170,17 @@ fn history_commands_name_the_policy_and_kept_versions_still_restore() {
     let trial = retention(&node, &["--keep-within", "1d", "--dry-run"]);
     assert_eq!((trial.expired.versions, trial.expired.bytes), (2, 400_000));
     assert_eq!(gc(&node), ExpiryReport::default());
-    assert!(node.cli(&["retention"]).contains(default));
+    assert!(node.cli(&["volume", "retention"]).contains(default));
 
     // The second version was current at the end of the first of these two days.
-    node.cli(&["retention", "--keep-within", "1d", "--keep-daily", "2"]);
+    node.cli(&[
+        "volume",
+        "retention",
+        "--keep-within",
+        "1d",
+        "--keep-daily",
+        "2",
+    ]);
     assert_eq!(kept(&node, "daily"), 1);
     free_expired(&node);
     let log = file_log(&node, "a.bin");
@@ -209,7 +216,7 @@ fn node_that_was_away_longer_than_the_policy_loses_nothing_and_revives_nothing()
     let a = lab.first("a");
     let b = lab.node("b").args(["--keep", "pinned"]).join(&a.invite(1));
     let b = b.start();
-    a.cli(&["retention", "--keep-within", "1d"]);
+    a.cli(&["volume", "retention", "--keep-within", "1d"]);
     commit(&a, ".gitattributes", ATTRIBUTES);
     let [renamed, own] = [(); 2].map(|()| fresh_noise(100_000));
     a.write("renamed.bin", &renamed);
@@ -283,7 +290,7 @@ fn wrong_clock_or_open_file_on_another_node_deletes_nothing() {
     };
     assert!(is_refused_by_b(gc(&a)), "the clock of b is right");
 
-    b.cli(&["retention", "--keep-within", "1s"]);
+    b.cli(&["volume", "retention", "--keep-within", "1s"]);
     wait_for_expiry(&b);
     assert_eq!(kept(&a, "within"), 0);
     assert!(is_refused_by_b(gc(&a)), "b has the file open");
@@ -323,7 +330,7 @@ fn pushed_volume_keeps_everything_and_a_policy_spares_refs_and_objects() {
         let path = lab.path(name);
         let content = fresh_noise(100_000);
         fs::write(&path, &content).expect("written");
-        let id = node.cli(&["add", path.to_str().expect("UTF-8")]);
+        let id = node.cli(&["object", "add", path.to_str().expect("UTF-8")]);
         (id.trim().to_owned(), content)
     };
     let object = add("object");
@@ -333,12 +340,13 @@ fn pushed_volume_keeps_everything_and_a_policy_spares_refs_and_objects() {
     assert_eq!(retention(&node, &[]).policy, None);
     assert_eq!(gc(&node), ExpiryReport::default());
 
-    let is_readable =
-        |(id, content): &(String, Vec<u8>)| node.try_cli(&["get", id, "-"]).stdout == *content;
+    let is_readable = |(id, content): &(String, Vec<u8>)| {
+        node.try_cli(&["object", "get", id, "-"]).stdout == *content
+    };
     let stored_bytes = |(id, _): &(String, Vec<u8>)| -> u64 {
         json_field(&node, &["object", "stat", "--json", id], "length_here")
     };
-    node.cli(&["retention", "--keep-within", "1s"]);
+    node.cli(&["volume", "retention", "--keep-within", "1s"]);
     wait_for_expiry(&node);
     free_expired(&node);
     assert_eq!((stored_bytes(&replaced), kept(&node, "ref")), (0, 3));
@@ -366,7 +374,7 @@ fn kill_during_a_deletion_loses_no_kept_content() {
     let mut node = lab.first("a");
     let calls = ["unlink,unlinkat", "fsync,fdatasync"];
     for turn in 0..testkit::sized("CELLFS_TEST_EXPIRY_KILLS", 2, 4) {
-        node.cli(&["retention", "--keep-all"]);
+        node.cli(&["volume", "retention", "--keep-all"]);
         // The old version is a container, and the only holder of half of the new version's chunks.
         let mut content = fresh_noise(5 << 20);
         commit(&node, "film", &content);
@@ -380,11 +388,11 @@ fn kill_during_a_deletion_loses_no_kept_content() {
         drop(file);
         node.wait_committed();
         node = node.kill().start();
-        node.cli(&["retention", "--keep-within", "1s"]);
+        node.cli(&["volume", "retention", "--keep-within", "1s"]);
         wait_for_expiry(&node);
 
         let mut strace = crate::gc::kill_at_syscall(&node, calls[turn % 2], 1 + turn / 2);
-        node.try_cli(&["gc"]);
+        node.try_cli(&["node", "gc"]);
         let setup = node.kill();
         strace.wait().expect("a child");
         node = setup.start();
@@ -414,10 +422,10 @@ fn data_of_the_first_release_keeps_everything_until_it_gets_a_policy() {
     assert_eq!(gc(&node), ExpiryReport::default());
     assert_eq!(kept(&node, "keep-all"), 3);
 
-    let set = ["retention", "--keep-within", "1s"];
+    let set = ["volume", "retention", "--keep-within", "1s"];
     let (code, message) = failure(&node, &set);
     assert!(code == Some(1) && message.contains(": n2\n"), "{message}");
-    node.cli(&["forget", "n2"]);
+    node.cli(&["node", "forget", "n2"]);
     node.cli(&set);
     wait_for_expiry(&node);
     free_expired(&node);
@@ -430,6 +438,7 @@ fn data_of_the_first_release_keeps_everything_until_it_gets_a_policy() {
     assert_eq!(node.read("file.bin"), "three\n".repeat(1000));
     assert_eq!(
         node.cli(&[
+            "object",
             "get",
             "73b302203f42ee47a9ff10bd91aeb4cd6e3757321bb2965bfe3db7c539674908",
             "-"
@@ -450,7 +459,7 @@ fn unreadable_policies_are_refused_with_the_accepted_forms() {
         (&["--keep-daily", "99999"], "at most 36500"),
         (&["--keep-all", "--keep-daily", "1"], "cannot be used with"),
     ] {
-        let (code, message) = failure(&node, &[&["retention"], flags].concat());
+        let (code, message) = failure(&node, &[&["volume", "retention"], flags].concat());
         assert!(code == Some(2) && message.contains(expected), "{message}");
     }
     let policy = retention(&node, &[]).policy.expect("the default");

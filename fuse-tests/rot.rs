@@ -182,7 +182,7 @@ fn a_gateway_refuses_to_copy_a_lost_file() {
     let node = node.stop().start();
     rot(&node, &bytes);
 
-    let url = node.cli(&["url", "--write"]);
+    let url = node.cli(&["volume", "url", "--write"]);
     let (server, _) = url.trim().rsplit_once('/').expect("a URL");
     for (source, is_intact) in [("films", false), ("films/lost", false), ("intact", true)] {
         let route = format!("{server}/v1/files/cell/{source}?copy-to=copy");

@@ -42,7 +42,7 @@ fn nodes_with_one_command_line_form_one_cell_in_any_order() {
     // The last node writes and chooses a policy before any other has run. The next never meets it.
     let last = node(2).start();
     last.write("last", "2");
-    last.cli(&["retention", "--keep-all"]);
+    last.cli(&["volume", "retention", "--keep-all"]);
     let last = last.stop();
     let first = node(0).start();
     first.write("first", "0");
@@ -53,7 +53,7 @@ fn nodes_with_one_command_line_form_one_cell_in_any_order() {
         node.wait_for("last", "2");
         assert_eq!(node.status().cell, first.status().cell);
         let keeps_all = || {
-            node.cli(&["retention", "--json"])
+            node.cli(&["volume", "retention", "--json"])
                 .contains("\"policy\": null")
         };
         wait_until(SOON, keeps_all, || {
@@ -122,10 +122,10 @@ fn a_replaced_secret_admits_nobody_and_the_members_stay() {
     let stolen = node("stolen", SECRET).start();
     wait_connected(&first, 2);
     stolen.stop();
-    let forgotten = first.try_cli(&["forget", "stolen"]);
+    let forgotten = first.try_cli(&["node", "forget", "stolen"]);
     assert!(String::from_utf8_lossy(&forgotten.stderr).contains("cellfs node secret replace"));
     let kept = kept.stop();
-    let new = first.cli(&["secret", "replace"]);
+    let new = first.cli(&["node", "secret", "replace"]);
 
     assert_refused(node("again", SECRET), 5, "was already replaced");
     let kept = kept.start();
@@ -141,7 +141,7 @@ fn a_replaced_secret_admits_nobody_and_the_members_stay() {
     let kept = node("kept", &new).start();
     assert_eq!(kept.status().warnings, [""; 0]);
 
-    let newest = first.cli(&["secret", "replace"]);
+    let newest = first.cli(&["node", "secret", "replace"]);
     assert_refused(node("again", &new), 5, "does not accept this secret");
     assert_eq!(
         node("again", &newest).start().status().cell,
@@ -162,7 +162,7 @@ fn a_cell_of_tickets_can_get_a_secret() {
         "--join",
         &first.status().listen,
         "--secret",
-        &first.cli(&["secret", "replace"]),
+        &first.cli(&["node", "secret", "replace"]),
     ];
     let second = lab.node("n2").serve().args(flags).start();
     wait_connected(&second, 1);

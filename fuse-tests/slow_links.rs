@@ -35,14 +35,14 @@ fn sent_bytes(node: &RunningNode) -> usize {
 fn transfers_go_on_after_pauses_and_kills() {
     let lab = TestCluster::new();
     let (a, mut b) = start_pair(&lab);
-    b.cli(&["pause"]);
+    b.cli(&["node", "pause"]);
     let names = ["1.jpg", "2.jpg", "3.jpg", "4.jpg", "film.bin"];
     let files = names.map(|name| (name, fresh_noise(PHOTO_BYTES)));
     for (name, bytes) in &files {
         a.write(name, bytes);
     }
-    a.cli(&["sync", "--on", "1"]);
-    a.cli(&["rate", "--upload", "200K", "--limit-local"]);
+    a.cli(&["sync", "--level", "1"]);
+    a.cli(&["node", "rate", "--upload", "200K", "--limit-local"]);
     b = b.kill().start();
     b.write("offline", "written in the pause");
     let health = b.try_cli(&["status", "--check"]);
@@ -53,7 +53,7 @@ fn transfers_go_on_after_pauses_and_kills() {
     );
     assert!(!b.at("1.jpg").exists());
 
-    b.cli(&["resume"]);
+    b.cli(&["node", "resume"]);
     let before = sent_bytes(&a);
     // No period between two interruptions is long enough for all photos.
     for round in 1..=3 {
@@ -72,8 +72,8 @@ fn transfers_go_on_after_pauses_and_kills() {
         if round == 2 {
             b = b.kill().start();
         } else {
-            b.cli(&["pause"]);
-            b.cli(&["resume"]);
+            b.cli(&["node", "pause"]);
+            b.cli(&["node", "resume"]);
         }
     }
     assert!(a.cli(&["status", "--follow"]).contains("b lacks"));
@@ -122,11 +122,14 @@ fn edits_and_text_cost_few_bytes() {
     };
     assert!(count("growing", &growing, &append) < growing.len() / 3);
 
-    let limits = a.cli(&["rate", "--download", "1M", "--json"]);
+    let limits = a.cli(&["node", "rate", "--download", "1M", "--json"]);
     let limits: Value = serde_json::from_str(&limits).expect("JSON");
     assert!(
         limits["download"] == 1 << 20 && limits["upload"].is_null(),
         "{limits}"
     );
-    assert_eq!(a.try_cli(&["rate", "--upload", "0"]).status.code(), Some(2));
+    assert_eq!(
+        a.try_cli(&["node", "rate", "--upload", "0"]).status.code(),
+        Some(2)
+    );
 }

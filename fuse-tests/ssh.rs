@@ -157,7 +157,7 @@ fn a_key_has_the_rights_and_the_revocation_of_its_token_on_all_nodes() {
 
     // A session that is open loses its rights too.
     let revoke = format!(
-        "!\"$CELLFS\" token revoke writer --state {}",
+        "!\"$CELLFS\" token remove writer --state {}",
         first.state().display()
     );
     let script = format!(

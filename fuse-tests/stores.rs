@@ -269,14 +269,14 @@ fn the_sides_outlast_cuts_and_expiry_but_not_a_purge() {
     a.write("old", "an expired version");
     a.wait_committed();
     a.write("old", "the current version");
-    a.cli(&["retention", "--keep-within", "1s", "--history"]);
+    a.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
     converge(&[&a, &b]);
     for node in [&a, &b] {
         let is_cut = || {
-            node.cli(&["gc"]);
+            node.cli(&["node", "gc"]);
             !crate::retention::history::stores(node, "an expired version")
         };
-        wait_until(SOON, is_cut, || node.cli(&["retention"]));
+        wait_until(SOON, is_cut, || node.cli(&["volume", "retention"]));
     }
 
     let c = lab.node("c").join(&a.invite(1)).start();
@@ -294,7 +294,7 @@ fn the_sides_outlast_cuts_and_expiry_but_not_a_purge() {
     }
 
     let purged = format!("vault/{}", b.name());
-    a.cli(&["purge", "--volume", "cell", &purged, "--yes"]);
+    a.cli(&["volume", "purge", "--volume", "cell", &purged, "--yes"]);
     converge(&[&a, &b, &c]);
     let conflict = list_conflicts(&c).remove(0);
     let of_b = conflict.copies.iter().find(|side| side.name == b.name());

@@ -234,7 +234,10 @@ fn added_file_is_durable_before_its_id_is_returned() {
     std::fs::write(&large, b"large".repeat(1_000_000)).expect("written");
     let add = |path: &Path| {
         let began = now();
-        (began, a.cli(&["add", path.to_str().expect("UTF-8")]))
+        (
+            began,
+            a.cli(&["object", "add", path.to_str().expect("UTF-8")]),
+        )
     };
     let (began, small) = add(&small);
     let (then, large) = add(&large);

@@ -258,7 +258,12 @@ fn a_purge_follows_a_file_into_the_trash_and_a_database_into_its_log() {
     }
     let log = json(&node, &["log"]);
     for path in [".Trash-0/files/file", "db"] {
-        node.cli(&["purge", "--yes", node.at(path).to_str().expect("text")]);
+        node.cli(&[
+            "volume",
+            "purge",
+            "--yes",
+            node.at(path).to_str().expect("text"),
+        ]);
     }
     let commits = log["log"].as_array().expect("a list");
     assert!(commits.len() >= steps.len());

@@ -593,14 +593,14 @@ fn files_whose_old_content_is_gone_are_named() {
     a.write("film", fresh_noise(LARGE_LEN));
     let first = cell.change(a, "echo hunter2 > key; echo text > text");
     let mistake = cell.change(b, "rm key text; echo short > film");
-    a.cli(&["purge", "--volume", "cell", "key", "--yes"]);
-    a.cli(&["retention", "--keep-within", "1s"]);
+    a.cli(&["volume", "purge", "--volume", "cell", "key", "--yes"]);
+    a.cli(&["volume", "retention", "--keep-within", "1s"]);
     let has_expired = || {
-        a.cli(&["gc"]);
-        b.cli(&["gc"]);
+        a.cli(&["node", "gc"]);
+        b.cli(&["node", "gc"]);
         fs::read(a.at(format!(".cellfs/at/{first}/film"))).is_err()
     };
-    wait_until(SOON, has_expired, || a.cli(&["retention"]));
+    wait_until(SOON, has_expired, || a.cli(&["volume", "retention"]));
 
     undo(a, &mistake, &["film expired", "key purged"]);
     assert!(a.has("text", "text\n") && a.has("film", "short\n"));

@@ -275,7 +275,7 @@ fn a_node_can_be_restarted_and_killed_while_it_raises_events() {
             watch.expect(Mask::CREATE, &format!("{round}-000"));
         };
         burst("before");
-        b.cli(&["restart"]);
+        b.cli(&["node", "restart"]);
         burst("after");
         let b = b.kill().start();
         wait_converged(&[&a, &b], "cell", PATIENCE);

@@ -28,14 +28,14 @@ fn file(lab: &TestCluster, name: &str, bytes: &[u8]) -> PathBuf {
 }
 
 fn add(node: &RunningNode, path: &Path) -> String {
-    node.cli(&["add", text(path)])
+    node.cli(&["object", "add", text(path)])
 }
 
 /// Asserts that `cellfs object get` returns `bytes` for `id`.
 fn assert_get(lab: &TestCluster, node: &RunningNode, id: &str, bytes: &[u8]) {
     let dir = lab.dir("got");
     let out = dir.join("out");
-    node.cli(&["get", id, text(&out)]);
+    node.cli(&["object", "get", id, text(&out)]);
     let got = fs::read(&out).expect("there");
     assert!(got == bytes, "{id}: {} bytes", got.len());
     fs::remove_file(out).expect("removed");
@@ -124,7 +124,10 @@ fn added_file_is_fetched_by_a_peer_and_outlives_its_source() {
     assert_get(&lab, &reader, &sha256(&middle), &middle);
     assert_get(&lab, &b, HELLO, b"hello world\n");
     assert_get(&lab, &b, NOTHING, b"");
-    assert_eq!(b.try_cli(&["get", HELLO, "-"]).stdout, b"hello world\n");
+    assert_eq!(
+        b.try_cli(&["object", "get", HELLO, "-"]).stdout,
+        b"hello world\n"
+    );
     reader.stop();
     // The copies survive a kill and work without the source.
     let b = b.kill();
@@ -136,7 +139,7 @@ fn added_file_is_fetched_by_a_peer_and_outlives_its_source() {
     assert_get(&lab, &b, HELLO, b"hello world\n");
     assert_get(&lab, &b, NOTHING, b"");
     let out = lab.dir("empty").join("out");
-    let (why, code) = expect_failure(&b, &["get", &left, text(&out)]);
+    let (why, code) = expect_failure(&b, &["object", "get", &left, text(&out)]);
     assert!(
         why.contains(&left) && why.contains("no other node"),
         "{why}"
@@ -172,7 +175,7 @@ fn add_is_durable_and_atomic() {
     let adding = node.state().join("volumes/cell/adding");
     let begin = |node: &RunningNode| {
         Command::new(program())
-            .args(["add", "-"])
+            .args(["object", "add", "-"])
             .env("CELLFS_STATE", node.state())
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -202,7 +205,7 @@ fn add_is_durable_and_atomic() {
     assert_eq!(count(&adding), 0);
     // `gc` keeps added files.
     let id = add(&node, &file(&lab, "g", &fresh_noise(1 << 20)));
-    node.cli(&["gc"]);
+    node.cli(&["node", "gc"]);
     let g = fs::read(lab.path("g")).expect("there");
     assert_get(&lab, &node, &id, &g);
     node.stop();
@@ -219,7 +222,7 @@ fn interrupted_get_leaves_no_file_and_resumes() {
     let out = dir.join("out");
     let begin = || {
         Command::new(program())
-            .args(["get", &id, text(&out)])
+            .args(["object", "get", &id, text(&out)])
             .env("CELLFS_STATE", b.state())
             .spawn()
             .expect("it starts")
@@ -263,43 +266,51 @@ fn errors_are_reported_and_existing_files_are_preserved() {
         let (why, is) = expect_failure(&node, words);
         assert!(is == code && why.contains(what), "{words:?}: {is}: {why}");
     };
-    fails(&["get", HELLO, text(&out)], 1, "--force");
+    fails(&["object", "get", HELLO, text(&out)], 1, "--force");
     assert_eq!(fs::read(&out).expect("there"), b"mine");
     let unknown = sha256(b"something else");
     fails(
-        &["get", &unknown, text(&out), "--force"],
+        &["object", "get", &unknown, text(&out), "--force"],
         1,
         "not in volume cell",
     );
     fails(&["object", "stat", &unknown], 1, "not in volume cell");
-    fails(&["get", &"0".repeat(40), "-"], 1, "not in volume cell");
+    fails(
+        &["object", "get", &"0".repeat(40), "-"],
+        1,
+        "not in volume cell",
+    );
     assert_eq!(fs::read(&out).expect("there"), b"mine");
     fails(
-        &["get", "bafkreinonsense", "-"],
+        &["object", "get", "bafkreinonsense", "-"],
         2,
         "an id is a CID that begins with bafkrei",
     );
     fails(
-        &["get", HELLO, text(&dir), "--force"],
+        &["object", "get", HELLO, text(&dir), "--force"],
         1,
         "is not a regular file",
     );
-    fails(&["get", HELLO, "/nowhere/out"], 1, "/nowhere/out");
+    fails(&["object", "get", HELLO, "/nowhere/out"], 1, "/nowhere/out");
     fails(
-        &["get", HELLO, "-", "--volume", "other"],
+        &["object", "get", HELLO, "-", "--volume", "other"],
         1,
         "no volume other",
     );
     fails(
-        &["add", text(&hello), "--volume", "other"],
+        &["object", "add", text(&hello), "--volume", "other"],
         1,
         "no volume other",
     );
-    fails(&["add", text(&lab.path("not"))], 1, "No such file");
-    fails(&["add", text(&dir)], 2, "cellfs object import");
-    fails(&["import", text(&hello)], 2, "cellfs object add");
+    fails(
+        &["object", "add", text(&lab.path("not"))],
+        1,
+        "No such file",
+    );
+    fails(&["object", "add", text(&dir)], 2, "cellfs object import");
+    fails(&["object", "import", text(&hello)], 2, "cellfs object add");
     assert_eq!(count(&dir), 1);
-    node.cli(&["get", HELLO, text(&out), "--force"]);
+    node.cli(&["object", "get", HELLO, text(&out), "--force"]);
     assert_eq!(fs::read(&out).expect("there"), b"hello world\n");
     // Corruption is detected before the output file appears.
     let large = fresh_noise(6 << 20);
@@ -308,10 +319,14 @@ fn errors_are_reported_and_existing_files_are_preserved() {
     let mut damaged = large;
     damaged[4_000_000] ^= 1;
     fs::write(node.state().join(data), damaged).expect("written");
-    fails(&["get", &id, text(&dir.join("new"))], 1, "damaged");
+    fails(
+        &["object", "get", &id, text(&dir.join("new"))],
+        1,
+        "damaged",
+    );
     assert_eq!(count(&dir), 1);
     let setup = node.stop();
-    let out = harness::cellfs(&setup.state, &["add", text(&hello)]);
+    let out = harness::cellfs(&setup.state, &["object", "add", text(&hello)]);
     assert_eq!(stderr_and_code(&out).1, 4);
 }
 
@@ -353,7 +368,7 @@ fn add_reports_a_full_disk_and_cleans_up() {
     setup.state = disk.join("state");
     let node = setup.start();
     let large = file(&lab, "large", &fresh_noise(60 << 20));
-    let (why, code) = expect_failure(&node, &["add", text(&large)]);
+    let (why, code) = expect_failure(&node, &["object", "add", text(&large)]);
     assert!(
         code == 1 && why.contains("disk of the node is full"),
         "{why}"
@@ -399,6 +414,7 @@ fn killed_import_resumes_without_duplicates() {
     let (top, files) = tree(&lab, 300);
     let record = lab.path("record");
     let args = [
+        "object",
         "import",
         text(&top),
         "--parallel",
@@ -456,7 +472,7 @@ fn killed_import_resumes_without_duplicates() {
     let link = lab.path("link");
     std::os::unix::fs::symlink(&top, &link).expect("made");
     let kept = size(&node);
-    let listed = node.cli(&["import", text(&link)]);
+    let listed = node.cli(&["object", "import", text(&link)]);
     assert_eq!((listed.lines().count(), size(&node)), (files.len(), kept));
     // Only changed and new files are added.
     fs::write(&files[5], b"changed").expect("written");

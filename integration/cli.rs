@@ -177,10 +177,13 @@ fn invite_and_url_print_a_single_value() {
     home.ok(&["serve", "--listen", "127.0.0.1:9"]);
     let ticket = home.ok(&["invite", "--uses", "3", "--expires", "10m"]);
     assert_eq!(ticket, "TICKET-3-600\n");
-    assert_eq!(home.ok(&["url"]), "http://cell:read@127.0.0.1:9/cell.git\n");
-    let url = home.ok(&["url", "--write", "--volume", "v"]);
+    assert_eq!(
+        home.ok(&["volume", "url"]),
+        "http://cell:read@127.0.0.1:9/cell.git\n"
+    );
+    let url = home.ok(&["volume", "url", "--write", "--volume", "v"]);
     assert_eq!(url, "http://cell:write@127.0.0.1:9/v.git\n");
-    let url = home.ok(&["url", "--host", "files.example.org"]);
+    let url = home.ok(&["volume", "url", "--host", "files.example.org"]);
     assert_eq!(url, "http://cell:read@files.example.org/cell.git\n");
     let wrong = home.run(&["invite", "--expires", "soon"]);
     assert_eq!(wrong.code, 2);
@@ -191,19 +194,22 @@ fn invite_and_url_print_a_single_value() {
 fn members_log_and_conflicts_print_text_and_json() {
     let home = CliFixture::new();
     home.ok(&["mount", &home.mnt()]);
-    let members = home.ok(&["members"]);
+    let members = home.ok(&["node", "list"]);
     assert!(
         members.contains("pending") && members.contains("AB-12"),
         "{members}"
     );
     assert_eq!(
-        home.json(&["members", "--json"])["members"][0]["code"],
+        home.json(&["node", "list", "--json"])["members"][0]["code"],
         "AB-12"
     );
-    assert_eq!(home.ok(&["admit", "AB-12"]), "admitted def456 (n2)\n");
-    let refused = home.run(&["admit", "XX-99"]);
+    assert_eq!(
+        home.ok(&["node", "admit", "AB-12"]),
+        "admitted def456 (n2)\n"
+    );
+    let refused = home.run(&["node", "admit", "XX-99"]);
     assert_eq!((refused.code, refused.out.as_str()), (5, ""));
-    home.ok(&["forget", "def456"]);
+    home.ok(&["node", "forget", "def456"]);
     let path = format!("{}/src/../a b", home.mnt());
     let log = home.json(&["log", &path, "-n", "7", "--json"]);
     assert_eq!(log["log"][0]["summary"], "cell a b 7");
@@ -238,11 +244,14 @@ fn members_log_and_conflicts_print_text_and_json() {
         (&"a b".into(), &"1h".into())
     );
     assert_eq!(
-        home.json(&["merges", "-n", "3", "--json"])["merges"][0]["what"],
+        home.json(&["volume", "merges", "-n", "3", "--json"])["merges"][0]["what"],
         "text 3"
     );
-    assert_eq!(home.json(&["gc", "--json"])["gc"][0]["after"]["packs"], 1);
-    assert!(home.ok(&["gc"]).contains("3 -> 1"));
+    assert_eq!(
+        home.json(&["node", "gc", "--json"])["gc"][0]["after"]["packs"],
+        1
+    );
+    assert!(home.ok(&["node", "gc"]).contains("3 -> 1"));
     let output = home.run(&["diff", "1h", "main", &path]);
     assert_eq!(
         (output.code, output.err.as_str()),

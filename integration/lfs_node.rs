@@ -33,7 +33,7 @@ fn start_with_files(lab: &TestCluster, files: &[(&str, &[u8])]) -> (RunningNode,
 }
 
 fn clone(client: &LfsClient, node: &RunningNode, name: &str) {
-    let url = node.cli(&["url", "--volume", "cell"]);
+    let url = node.cli(&["volume", "url", "--volume", "cell"]);
     client.ok(&client.home(), &["clone", "-q", &url, name]);
 }
 
@@ -79,7 +79,7 @@ fn pushed_files_survive_kill_and_gc() {
     assert!(said.contains("b.bin"), "{said}");
     client.ok(&first, &["lfs", "unlock", "b.bin"]);
     git::fsck(&node.repo("cell"));
-    assert!(node.cli(&["gc"]).contains("cell"));
+    assert!(node.cli(&["node", "gc"]).contains("cell"));
     clone(&client, &node, "three");
     assert_content(&client.path("three/b.bin"), &large);
     assert!(!node.log().contains("panicked"), "{}", node.log());

@@ -17,11 +17,11 @@ fn assert_fails(output: &Output, code: i32, cause: &str) {
     );
 }
 
-fn wait_for_output(node: &RunningNode, command: &str, text: &str) {
+fn wait_for_output(node: &RunningNode, command: &[&str], text: &str) {
     wait_until(
         SOON,
-        || node.cli(&[command]).contains(text),
-        || node.cli(&[command]),
+        || node.cli(command).contains(text),
+        || node.cli(command),
     );
 }
 
@@ -88,8 +88,8 @@ fn a_new_node_waits_for_a_member_and_tries_every_address() {
 fn a_forgotten_node_is_told_how_to_come_back_with_its_files() {
     let lab = TestCluster::new();
     let (a, b) = pair(&lab);
-    a.cli(&["forget", "b"]);
-    wait_for_output(&b, "status", "was forgotten");
+    a.cli(&["node", "forget", "b"]);
+    wait_for_output(&b, &["status"], "was forgotten");
     b.write("own", "2");
     let ticket = a.invite(1);
     assert_fails(
@@ -106,7 +106,7 @@ fn a_forgotten_node_is_told_how_to_come_back_with_its_files() {
     fs::remove_dir_all(b.state.join("cell")).expect("a membership");
     let b = b.start();
     a.wait_for("own", "2");
-    assert!(a.cli(&["forget", "b"]).contains(&b.id));
+    assert!(a.cli(&["node", "forget", "b"]).contains(&b.id));
 }
 
 #[needs::fuse]
@@ -115,9 +115,9 @@ fn the_last_member_must_confirm_and_can_start_a_new_cell() {
     let lab = TestCluster::new();
     let setup = lab.node("a");
     let a = setup.clone().start();
-    assert_fails(&a.try_cli(&["leave"]), 1, "--force");
+    assert_fails(&a.try_cli(&["node", "leave"]), 1, "--force");
     a.write("kept", "1");
-    a.cli(&["leave", "--force"]);
+    a.cli(&["node", "leave", "--force"]);
     let holder = cellfs_control::lock::StateLock::holder(a.state());
     assert_eq!(holder, None, "the next mount would find the state in use");
     a.terminate();
@@ -187,7 +187,7 @@ fn pasted_tickets_long_names_and_home_paths_work() {
     let output = serve(&[&format!(" \"{head}\r\n> {tail}\" ")]);
     assert!(output.status.success(), "{output:?}");
     lab.adopt(&lab.path("state"));
-    wait_for_output(&a, "members", &name);
+    wait_for_output(&a, &["node", "list"], &name);
 }
 
 #[needs::fuse]
@@ -201,7 +201,7 @@ fn mistakes_in_gitattributes_are_reported_until_they_are_fixed() {
         "*.iso large=64kb\n*.json merge=JSON\n",
     );
     let place = "x/y/.gitattributes: line 2";
-    wait_for_output(&a, "status", place);
+    wait_for_output(&a, &["status"], place);
     assert!(a.cli(&["conflicts", "--json"]).contains(place));
     assert!(String::from_utf8_lossy(&a.try_cli(&["conflicts"]).stderr).contains(place));
     a.write("x/y/.gitattributes", "*.json merge=json\n");
@@ -262,7 +262,7 @@ fn the_status_says_why_a_copy_on_a_reader_does_not_count() {
     reader.wait_for("file", "text");
     wait_for_output(
         &owner,
-        "status",
+        &["status"],
         "a copy on a read-only member does not count",
     );
 }

@@ -21,7 +21,7 @@
 # ordered Times compare-and-swap beside etcd, locks, and SQLite in an ordered directory. Needs root.
 # ipfs    Times Kubo with its blocks in a cell, beside Kubo on the plain disk, and a read from four nodes. Needs root.
 # derive  Merges changes to a tree of 100,000 files, and compares with git merge-tree.
-# growth  Measures the disk space of 10,000 one-line edits, before and after cellfs gc.
+# growth  Measures the disk space of 10,000 one-line edits, before and after cellfs node gc.
 # age     Times everyday work in a cell with 5,000 and 50,000 commits, and with as many large files, and
 #         samples the peak of memory while a node joins. Needs root. `benches/bench-age.py --help` has other
 #         sizes, and a way to grow a cell over several runs.

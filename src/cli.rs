@@ -13,6 +13,7 @@ mod args;
 mod atomic_file;
 mod backups;
 mod cells;
+mod command_words;
 mod config;
 mod configuration;
 mod conflicts;
@@ -57,7 +58,6 @@ mod service;
 mod share;
 mod shell_files;
 mod space;
-mod spellings;
 mod ssh;
 mod start;
 mod start_flags;
@@ -87,7 +87,6 @@ pub(crate) use config::replaced_flags::repeat_start;
 use output::Tone;
 use start::{CommandCaller, ProcessContext};
 pub use start::{NodeRunner, RespawnFn};
-use volume_paths::PathArgs;
 
 /// One folder on every machine, with its whole history
 #[derive(Debug, Parser)]
@@ -115,6 +114,7 @@ enum CliCommand {
     /// Open the web page: files, history, conflicts and settings
     Web(web::WebArgs),
     /// Unmount a folder
+    #[command(alias = "unmount")]
     Umount(umount::UmountArgs),
     /// Run a node without a folder
     Serve(configuration::NodeArgs),
@@ -134,6 +134,7 @@ enum CliCommand {
     /// Make a directory strongly consistent, with locks across all nodes
     Order(order::OrderArgs),
     /// List the changes of a directory or a file, newest first
+    #[command(alias = "history")]
     Log(history::LogArgs),
     /// Show what has changed in a file or directory
     #[command(after_help = help::DIFF_EXAMPLES)]
@@ -141,7 +142,7 @@ enum CliCommand {
     /// List deleted files that can be brought back
     Deleted(deleted::DeletedArgs),
     /// Bring back a deleted file, or an earlier version
-    #[command(after_help = help::RESTORE_EXAMPLES)]
+    #[command(alias = "undelete", after_help = help::RESTORE_EXAMPLES)]
     Restore(restore::RestoreArgs),
     /// Revert one entry of the log, and keep all later work
     Undo(undo::UndoArgs),
@@ -185,18 +186,9 @@ enum CliCommand {
     ManualPages(shell_files::ManualPagesArgs),
     /// List the exit codes of all commands
     ExitCodes,
-    /// Show the owner of a path, and its version on each node; see also `cellfs info`
+    /// Run by installed units that have `ExecReload=cellfs restart`
     #[command(hide = true)]
-    Locate(PathArgs),
-    /// Show which nodes store large files; see also `cellfs info`
-    #[command(hide = true)]
-    Where(PathArgs),
-    /// Explain why large files are or are not stored on this node; see also `cellfs info`
-    #[command(hide = true)]
-    Why(PathArgs),
-    /// Show the slot and the owners of a large file or an object; see also `cellfs info`
-    #[command(hide = true)]
-    Slot(copies::SlotArgs),
+    Restart(args::OutputArgs),
     /// Run by git during a push
     #[command(hide = true)]
     Hook(hook::HookArgs),
@@ -238,10 +230,7 @@ impl CliCommand {
             Self::Completions(a) => shell_files::print_completions(&a, CliArgs::command()),
             Self::ManualPages(a) => shell_files::write_manual_pages(&a, CliArgs::command()),
             Self::ExitCodes => help::print_exit_codes(),
-            Self::Locate(a) => levels::locate(&a),
-            Self::Where(a) => large_files::whereabouts(&a),
-            Self::Why(a) => large_files::why(&a),
-            Self::Slot(a) => copies::slot(&a),
+            Self::Restart(a) => restart::run(&a),
             Self::Hook(a) => hook::run(&a),
         }
     }
@@ -297,7 +286,7 @@ fn run_words(
     if words.iter().any(|word| word == "-h") {
         program = program.mut_subcommand("mount", help::shorten_mount_help);
     }
-    let mut words = spellings::respell(words, &program)?;
+    let mut words = command_words::arrange(words, &program)?;
     let matches = match program.try_get_matches_from_mut(&words) {
         Ok(matches) => matches,
         Err(e) => return print_clap_message(&e),

@@ -101,7 +101,7 @@ class Cellfs(Tool):
             self.client_process = None
 
     def commit(self) -> None:
-        self.run(self.server, "sync", "--on", "1", "--timeout", "10min")
+        self.run(self.server, "sync", "--level", "1", "--timeout", "10min")
 
     def scan(self) -> None:
         self.commit()

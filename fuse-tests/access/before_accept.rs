@@ -9,7 +9,7 @@ use super::{assert_git_refused, create_token, git_url, request};
 /// Records its input, refuses the word "forbidden", and revokes the token on the word "revoke".
 const SCRIPT: &str = r#"
 input=$(tee "$CELLFS_STATE/../proposal")
-case $input in *revoke*) "$1" token revoke ci ;; esac
+case $input in *revoke*) "$1" token remove ci ;; esac
 if commit=$(echo "$input" | grep -o '"new":"[0-9a-f]*' | cut -c8- | grep .); then
     ! git grep forbidden "$commit" --
 else

@@ -35,7 +35,7 @@ fn a_read_only_member_changes_nothing() {
     let reader = reader.join(&ticket).start();
     let a = a.start();
     reader.wait_for("file", "one");
-    assert!(b.cli(&["members"]).contains("member (read-only)"));
+    assert!(b.cli(&["node", "list"]).contains("member (read-only)"));
 
     let refusal = std::fs::write(reader.at("file"), "two").unwrap_err();
     assert_eq!(refusal.kind(), ErrorKind::ReadOnlyFilesystem);
@@ -49,12 +49,12 @@ fn a_read_only_member_changes_nothing() {
     for words in [
         &["invite"][..],
         &["invite", "--read-only"],
-        &["admit", "code"],
-        &["forget", "a"],
+        &["node", "admit", "code"],
+        &["node", "forget", "a"],
         &["token", "create", "x"],
-        &["token", "revoke", "admin"],
-        &["url", "--write"],
-        &["add", &file],
+        &["token", "remove", "admin"],
+        &["volume", "url", "--write"],
+        &["object", "add", &file],
         &["restore", &file, "--at", "1s"],
         &["volume", "default", "other"],
     ] {
@@ -139,12 +139,12 @@ fn clones_of_a_read_only_member_fast_forward_without_its_commits() {
     assert_eq!(git(&clone, &["ls-files"]), "of-a\nof-b");
     wait_converged(&[&a, &reader], "cell", SOON);
 
-    a.cli(&["forget", "b"]);
+    a.cli(&["node", "forget", "b"]);
     assert_refused(
-        &a.try_cli(&["leave"]),
+        &a.try_cli(&["node", "leave"]),
         "only read-only members would remain",
     );
-    reader.cli(&["leave"]);
+    reader.cli(&["node", "leave"]);
     let has_left = || a.status().peers.iter().any(|p| p.state == PeerState::Left);
-    wait_until(SOON, has_left, || a.cli(&["members"]));
+    wait_until(SOON, has_left, || a.cli(&["node", "list"]));
 }

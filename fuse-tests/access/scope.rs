@@ -163,7 +163,7 @@ fn assert_events_stay_inside(client: &ScopedClient<'_>, name: &str) -> String {
     while !text.contains(&format!("last-of-{name}")) {
         assert_ne!(events.read_line(&mut text).expect("read"), 0, "{text}");
     }
-    client.node.cli(&["token", "revoke", name]);
+    client.node.cli(&["token", "remove", name]);
     client.node.write("docs/after-hush", "");
     events.read_to_string(&mut text).expect("read");
     assert_ne!(
@@ -189,7 +189,7 @@ fn a_token_for_a_directory_sees_nothing_else() {
     let nodes = cluster.cell(2);
     let [a, b] = [&nodes[0], &nodes[1]];
     let before = populate(&cluster, a);
-    let object = a.cli(&["add", a.at("hush.txt").to_str().unwrap()]);
+    let object = a.cli(&["object", "add", a.at("hush.txt").to_str().unwrap()]);
     let [read, write] =
         ["read", "admin"].map(|r| create_token(a, &format!("{r} --rights {r} --path /docs")));
     wait_converged(&[a, b], "cell", SOON);
@@ -271,7 +271,7 @@ fn a_token_for_a_directory_sees_nothing_else() {
     let mut curl = writer.stream("/v1/files/cell/docs/large");
     let mut body = curl.stdout.take().expect("piped");
     body.read_exact(&mut [0]).unwrap();
-    a.cli(&["token", "revoke", "admin"]);
+    a.cli(&["token", "remove", "admin"]);
     let received = body.read_to_end(&mut Vec::new()).unwrap();
     assert!(!curl.wait().unwrap().success() && received < LENGTH - 1);
 }

@@ -40,7 +40,7 @@ fn a_revocation_reaches_every_node_and_is_final() {
 
     // c misses the revocation, and later meets only b, which has restarted since.
     let c = c.kill();
-    let revoked = a.try_cli(&["token", "revoke", "ci", "--json"]);
+    let revoked = a.try_cli(&["token", "remove", "ci", "--json"]);
     let report: Value = serde_json::from_slice(&revoked.stdout).unwrap();
     assert_eq!(report["unreached"], serde_json::json!(["c"]), "{revoked:?}");
     assert_eq!([&a, &b].map(|node| clone_status(node, &old)), [401, 401]);
@@ -61,10 +61,10 @@ fn a_revocation_reaches_every_node_and_is_final() {
 
     // Tokens survive their creator's departure, also on nodes that did not know them, but not its
     // removal.
-    c.cli(&["leave"]);
+    c.cli(&["node", "leave"]);
     let a = a.start();
     wait_for_clone_status(&a, &of_c, 200);
-    a.cli(&["forget", "c"]);
+    a.cli(&["node", "forget", "c"]);
     assert_eq!(clone_status(&a, &of_c), 401);
     let listed: Value = serde_json::from_str(&a.cli(&["token", "list", "--json"])).unwrap();
     let state = |token: &Value| format!("{} {}", token["name"], token["state"]).replace('"', "");

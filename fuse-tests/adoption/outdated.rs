@@ -124,7 +124,7 @@ fn an_original_is_skipped_only_if_its_path_has_lost_it_since_it_was_written() {
     );
     a.wait_committed();
     for path in ["secret", "film"] {
-        a.cli(&["purge", "--yes", "--volume", "cell", path]);
+        a.cli(&["volume", "purge", "--yes", "--volume", "cell", path]);
     }
     sh(&setup.dir, "touch rewritten; cp -a gone elsewhere");
 
@@ -322,7 +322,7 @@ fn a_repository_returns_without_the_purged_files_of_its_working_tree() {
     let node = start_with_equal_copy(&lab, make);
     sh(node.dir(), "rm -r r");
     node.wait_committed();
-    node.cli(&["purge", "--yes", "--volume", "cell", "r/key"]);
+    node.cli(&["volume", "purge", "--yes", "--volume", "cell", "r/key"]);
     let setup = node.stop();
     sh(&setup.dir, "echo more > r/b; git -C r add b");
 

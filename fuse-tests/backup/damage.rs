@@ -31,7 +31,7 @@ fn damage_is_reported_and_spares_the_other_files() {
         "for d in a b c; do mkdir $d; for n in $(seq 30); do seq $n 400 > $d/$n; done; done";
     sh(node.dir(), &format!("{script}; seq 700000 > large"));
     commit(&node);
-    node.cli(&["gc"]);
+    node.cli(&["node", "gc"]);
     let state = node.state().to_owned();
     let volume = node.state().join("volumes/cell");
     // After a restart, the journal has no second copy of any object.

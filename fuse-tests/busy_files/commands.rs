@@ -79,7 +79,7 @@ fn assert_fails(node: &RunningNode, args: &[&str], text: &str) {
 }
 
 fn wait_for_purges(node: &RunningNode, state: &str, count: usize) {
-    let list = || node.cli(&["purge", "--volume", "cell", "--json"]);
+    let list = || node.cli(&["volume", "purge", "--volume", "cell", "--json"]);
     let has_state = || {
         let report: serde_json::Value = serde_json::from_str(&list()).expect("JSON");
         let purges = report["purges"].as_array().expect("a list").iter();
@@ -110,7 +110,7 @@ fn a_file_that_is_purged_beside_its_writer_stays_gone() {
             .expect("written");
         node.try_cli(&["sync", "--level", "1"]);
 
-        purging.cli(&["purge", "--volume", "cell", "--yes", dir]);
+        purging.cli(&["volume", "purge", "--volume", "cell", "--yes", dir]);
         wait_until(SOON, || !node.at(&image).exists(), || node.log());
         logger.write_all_at(b"more", 100).expect("written");
     }
@@ -146,8 +146,8 @@ fn uncommitted_files_that_a_purge_could_not_list_hold_it() {
     fs::rename(node.at("huge"), node.at("moved")).expect("renamed");
     node.write("huge", SECRET);
 
-    node.try_cli(&["purge", "--volume", "cell", "--yes", "vm"]);
-    other.try_cli(&["purge", "--volume", "cell", "--yes", "key"]);
+    node.try_cli(&["volume", "purge", "--volume", "cell", "--yes", "vm"]);
+    other.try_cli(&["volume", "purge", "--volume", "cell", "--yes", "key"]);
     wait_for_purges(&node, "held", 4);
     assert!(node.at("vm/new.img").exists());
 
@@ -156,8 +156,10 @@ fn uncommitted_files_that_a_purge_could_not_list_hold_it() {
     }
     drop((writer, huge));
     other.wait_for("huge", SECRET);
-    node.cli(&["purge", "--volume", "cell", "--yes", "--accept", "vm"]);
-    node.cli(&["purge", "--volume", "cell", "--yes", "huge"]);
+    node.cli(&[
+        "volume", "purge", "--volume", "cell", "--yes", "--accept", "vm",
+    ]);
+    node.cli(&["volume", "purge", "--volume", "cell", "--yes", "huge"]);
     wait_for_purges(&node, "done", 6);
     assert_purged(&node);
 }
@@ -191,7 +193,7 @@ fn no_file_waits_for_the_rename_of_a_busy_one() {
     other.wait_for("new.img", "");
     assert_fails(
         &node,
-        &["purge", "--volume", "cell", "--yes", "key"],
+        &["volume", "purge", "--volume", "cell", "--yes", "key"],
         "vm/copy",
     );
     node.cli(&["node", "restart"]);

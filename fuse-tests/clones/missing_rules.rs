@@ -183,7 +183,7 @@ fn no_way_through_a_trash_reveals_a_file_or_holds_back_an_ordinary_one() {
         "mkdir data/Trash/expunged; mv data/Trash/files/key data/Trash/expunged/1",
         "mv doc .trash/doc; rm junk",
     ]);
-    node.cli(&["purge", "--volume", "cell", "junk", "--yes"]);
+    node.cli(&["volume", "purge", "--volume", "cell", "junk", "--yes"]);
     let work = clone(&lab, &node, "purged");
     sh(node.dir(), "mv .trash/doc doc");
     pull(&node, &work);

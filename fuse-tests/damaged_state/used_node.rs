@@ -107,13 +107,13 @@ fn use_own_features(lab: &TestCluster, node: &RunningNode) -> String {
 fn cut_too_early(stopped: TestNodeBuilder, peer: &RunningNode) -> RunningNode {
     commit(peer, FILES[0], "the third note");
     commit(peer, FILES[0], "the last note");
-    peer.cli(&["retention", "--keep-within", "1s", "--history"]);
+    peer.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
     let is_cut = || {
-        peer.cli(&["gc"]);
+        peer.cli(&["node", "gc"]);
         !stores(peer, "the third note")
     };
     wait_until(SOON, is_cut, || peer.log());
-    peer.cli(&["retention", "--keep-within", "30d", "--history"]);
+    peer.cli(&["volume", "retention", "--keep-within", "30d", "--history"]);
 
     let node = stopped.start();
     node.wait_for(FILES[0], "the last note");
@@ -148,7 +148,7 @@ fn receive_void_purge(
 fn make_backup(vault: &RunningNode, node: &RunningNode) -> PathBuf {
     wait_converged(&[node, vault], "cell", SOON);
     wait_for_state_file(vault, "volumes/cell/void-purges");
-    vault.cli(&["gc"]);
+    vault.cli(&["node", "gc"]);
     vault.cli(&["node", "backups", "--now"]);
     let entries = fs::read_dir(vault.state().join("backups")).expect("listed");
     let paths = entries.map(|entry| entry.expect("an entry").path());

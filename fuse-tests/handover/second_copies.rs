@@ -56,7 +56,10 @@ fn git_lfs_files_of_branches_and_tags_spread_even_if_they_follow_their_pointers(
 
     let _a = a.kill();
     for (id, bytes) in [of_branch, of_tag, late] {
-        assert!(b.try_cli(&["get", &id, "-"]).stdout == bytes, "{id}");
+        assert!(
+            b.try_cli(&["object", "get", &id, "-"]).stdout == bytes,
+            "{id}"
+        );
     }
 }
 

@@ -26,7 +26,7 @@ fn history_survives_the_replacement_of_every_node_and_still_expires() {
     const LEN: usize = 12 << 20;
     let lab = TestCluster::new();
     let [a, b]: [_; 2] = lab.cell(2).try_into().expect("two");
-    a.cli(&["replicas", "2", "--heal-after", "1h"]);
+    a.cli(&["copies", "2", "--heal-after", "1h"]);
     fs::create_dir(a.at("scratch")).expect("created");
     commit(
         &a,
@@ -71,8 +71,8 @@ fn history_survives_the_replacement_of_every_node_and_still_expires() {
     let d = join("d");
     let lost = a.name().to_owned();
     drop(a.kill());
-    b.cli(&["forget", &lost]);
-    b.cli(&["leave"]);
+    b.cli(&["node", "forget", &lost]);
+    b.cli(&["node", "leave"]);
     settle(&c, 18);
     for node in [&c, &d] {
         assert!(chunk_bytes(node) < 2 * LEN as u64, "versions share chunks");
@@ -82,21 +82,26 @@ fn history_survives_the_replacement_of_every_node_and_still_expires() {
         assert!(fs::read(c.at(path)).expect(path) == *bytes, "{path}");
     }
     let fetched = lab.path("fetched");
-    c.cli(&["get", &pushed_id, fetched.to_str().expect("UTF-8")]);
+    c.cli(&[
+        "object",
+        "get",
+        &pushed_id,
+        fetched.to_str().expect("UTF-8"),
+    ]);
     assert!(fs::read(fetched).expect("read") == pushed);
 
     let d = d.start();
-    c.cli(&["retention", "--keep-within", "1s"]);
+    c.cli(&["volume", "retention", "--keep-within", "1s"]);
     // The current file and the pushed one stay, and nobody fetches the rest again.
     settle(&c, 4);
     for node in [&c, &d] {
         let is_deleted = || {
-            node.cli(&["gc"]);
-            let report: RetentionReport = json(node, &["retention"]);
+            node.cli(&["node", "gc"]);
+            let report: RetentionReport = json(node, &["volume", "retention"]);
             let kept = report.kept.iter().map(|kept| kept.amount.versions);
             (kept.sum::<u64>(), report.expired.versions) == (2, 0)
         };
-        wait_until(LONG, is_deleted, || node.cli(&["retention"]));
+        wait_until(LONG, is_deleted, || node.cli(&["volume", "retention"]));
     }
     assert_eq!(settle(&d, 4).status.old_versions.files, 1);
 }

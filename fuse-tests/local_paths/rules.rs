@@ -23,7 +23,10 @@ fn rules_are_read_in_every_form_or_refuse_new_entries() {
           echo '*.key' >>mixed/.cellfsignore; ln -s absent dangling/.cellfsignore
           touch cr/a.env link/a.env utf16/a.env",
     );
-    assert_eq!(node.cli(&["ignore"]), "cr/a.env\nlink/a.env\nutf16/a.env");
+    assert_eq!(
+        node.cli(&["volume", "ignore"]),
+        "cr/a.env\nlink/a.env\nutf16/a.env"
+    );
     for dir in ["mixed", "dangling"] {
         let secret = node.at(format!("{dir}/a.key"));
         let error = fs::write(&secret, "").expect_err("refused");
@@ -36,7 +39,10 @@ fn rules_are_read_in_every_form_or_refuse_new_entries() {
             &node.at(dir),
             "echo '*.key' >.cellfsignore.new; mv .cellfsignore.new .cellfsignore; touch a.key",
         );
-        assert!(node.cli(&["ignore"]).contains(&format!("{dir}/a.key")));
+        assert!(
+            node.cli(&["volume", "ignore"])
+                .contains(&format!("{dir}/a.key"))
+        );
     }
     node.wait_committed();
     assert_eq!(node.status().warnings, [""; 0]);

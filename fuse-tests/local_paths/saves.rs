@@ -19,7 +19,7 @@ fn prepare(node: &RunningNode) {
 /// Checks that no git object of a node has the secret, and that the node stores no large file.
 fn assert_no_secret(node: &RunningNode) {
     node.cli(&["sync"]);
-    node.cli(&["gc"]);
+    node.cli(&["node", "gc"]);
     let repo = node.repo("cell");
     let objects = try_git(&repo, &["cat-file", "--batch-all-objects", "--batch"]);
     assert!(objects.status.success() && !objects.stdout.is_empty());
@@ -82,7 +82,7 @@ fn a_temporary_file_stays_open_across_the_rename_and_a_restart() {
         assert!(node.read(".env") == format!("{text}after\n"));
         let stat = fs::metadata(node.at(".env")).expect("present");
         assert_eq!((stat.ino(), stat.nlink()), (ino, 1));
-        node.cli(&["restart"]);
+        node.cli(&["node", "restart"]);
         file.write_all(b"restarted\n").expect("written");
         drop(file);
         assert!(node.read(".env") == format!("{text}after\nrestarted\n"));
@@ -110,7 +110,7 @@ fn a_kill_before_the_rename_sends_documents_but_no_temporary_file() {
         node.read("notes.tmp") + &node.read("sedAb3xYz"),
         "shared\nSECRET 1\n"
     );
-    assert_eq!(node.cli(&["ignore"]), ".env\nsedAb3xYz");
+    assert_eq!(node.cli(&["volume", "ignore"]), ".env\nsedAb3xYz");
     wait_for_warning(&node, "sedAb3xYz");
     assert_no_secret(&node);
 }
@@ -132,7 +132,7 @@ fn other_new_files_are_shared_and_a_slow_save_works() {
     // The next file of that name waits like the first, and `sync` ends the wait of its path only.
     a.write("slow", "SECRET 1\n");
     a.write("synced", "at once\n");
-    a.cli(&["sync", "--on", "1", "--volume", "cell", "synced"]);
+    a.cli(&["sync", "--level", "1", "--volume", "cell", "synced"]);
     let view = a.cell().view.expect("a commit");
     fs::rename(a.at("slow"), a.at(".env")).expect("renamed");
     assert_eq!(
@@ -192,7 +192,7 @@ fn a_save_through_an_ignored_name_is_an_edit() {
     }
     b.wait_for("link", "199");
     wait_for_paths(b.dir(), ".cellfsignore dir dir/full doc link");
-    assert_eq!(a.cli(&["ignore"]), "dir.tmp");
+    assert_eq!(a.cli(&["volume", "ignore"]), "dir.tmp");
 }
 
 #[needs::fuse]
@@ -208,7 +208,7 @@ fn an_ignored_temporary_file_stays_open_across_its_rename() {
         let mut file = File::create_new(node.at("doc.tmp")).expect("created");
         file.write_all(text.as_bytes()).expect("written");
         file.sync_all().expect("synced");
-        node.cli(&["restart"]);
+        node.cli(&["node", "restart"]);
         let ino = file.metadata().expect("known").ino();
         fs::rename(node.at("doc.tmp"), node.at("doc")).expect("renamed");
         file.write_all(b"after\n").expect("written");
@@ -219,7 +219,7 @@ fn an_ignored_temporary_file_stays_open_across_its_rename() {
         assert!(node.read("doc") == format!("{text}after\n"));
         assert_eq!(paths(node.dir()), ".cellfsignore doc");
         assert_eq!(
-            node.cli(&["ignore"])
+            node.cli(&["volume", "ignore"])
                 .lines()
                 .filter(|line| line.contains("doc"))
                 .count(),

@@ -11,7 +11,7 @@ use harness::{RunningNode, SOON, TestCluster, free_port, wait_converged, wait_un
 
 use super::{FAST, commit_file};
 
-const ONE_SECOND: [&str; 4] = ["retention", "--keep-within", "1s", "--history"];
+const ONE_SECOND: [&str; 5] = ["volume", "retention", "--keep-within", "1s", "--history"];
 
 fn write_versions(node: &RunningNode, numbers: std::ops::RangeInclusive<u32>) {
     for number in numbers {
@@ -21,18 +21,19 @@ fn write_versions(node: &RunningNode, numbers: std::ops::RangeInclusive<u32>) {
 }
 
 fn holds(node: &RunningNode) -> Vec<MirrorHold> {
-    let report = serde_json::from_str::<RetentionReport>(&node.cli(&["retention", "--json"]));
+    let report =
+        serde_json::from_str::<RetentionReport>(&node.cli(&["volume", "retention", "--json"]));
     report.expect("JSON").history.expect("a report").held_by
 }
 
 /// Waits until `retention` and `gc` name the only mirror, and returns the commit of its server.
 fn wait_for_hold(node: &RunningNode) -> Option<String> {
-    let is_named = |command| {
-        node.cli(&[command])
+    let is_named = |command: [&str; 2]| {
+        node.cli(&command)
             .contains("delays the pruning of the history")
     };
-    let are_named = || is_named("retention") && is_named("gc");
-    wait_until(SOON, are_named, || node.cli(&["retention"]));
+    let are_named = || is_named(["volume", "retention"]) && is_named(["node", "gc"]);
+    wait_until(SOON, are_named, || node.cli(&["volume", "retention"]));
     holds(node).remove(0).commit
 }
 
@@ -44,10 +45,10 @@ fn stores(node: &RunningNode, text: &str) -> bool {
 /// Runs `gc` until the repository lacks `text`.
 fn cut_off(node: &RunningNode, text: &str) {
     let is_gone = || {
-        node.cli(&["gc"]);
+        node.cli(&["node", "gc"]);
         !stores(node, text)
     };
-    wait_until(SOON, is_gone, || node.cli(&["gc"]) + &node.log());
+    wait_until(SOON, is_gone, || node.cli(&["node", "gc"]) + &node.log());
 }
 
 fn wait_for_server(node: &RunningNode, server: &Path, text: &str) {
@@ -144,7 +145,7 @@ fn quiet_server_can_be_pulled_after_each_cut() {
     write_versions(&node, 40..=41);
     cut_off(&node, "version 40");
     assert!(refusal(&node, &[&url, "--pull"]).contains("has cut"));
-    node.cli(&["retention", "--keep-all"]);
+    node.cli(&["volume", "retention", "--keep-all"]);
     git(&lab.path(""), &["clone", "-q", &node.url("cell"), "later"]);
     commit_file(&lab.path("later"), "pushed", "pushed");
     git(&lab.path("later"), &["push", "-q"]);

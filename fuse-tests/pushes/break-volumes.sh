@@ -15,7 +15,7 @@ export GIT_CONFIG_GLOBAL=/dev/null GIT_AUTHOR_NAME=A GIT_AUTHOR_EMAIL=a@example.
 export GIT_COMMITTER_NAME=A GIT_COMMITTER_EMAIL=a@example.invalid
 up() { mkdir -p "f$1" && "$cellfs" mount "f$1" --state "s$1" --listen "127.0.0.1:2871$1" --name "n$1" "${@:2}" >/dev/null; }
 down() { "$cellfs" umount --all --state "s$1"; }
-push() { git -C work push -q "$("$cellfs" url --write --state "s$1" --volume "$2")" "${@:3}"; }
+push() { git -C work push -q "$("$cellfs" volume url --write --state "s$1" --volume "$2")" "${@:3}"; }
 commit() { echo "$1" >"work/$1" && git -C work add -A && git -C work commit -qm "$1"; }
 trap 'down 1 2>/dev/null || true; down 2 2>/dev/null || true' EXIT
 

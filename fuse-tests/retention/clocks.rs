@@ -16,7 +16,7 @@ use super::{
     retention,
 };
 
-const MONTH: [&str; 4] = ["retention", "--keep-within", "30d", "--history"];
+const MONTH: [&str; 5] = ["volume", "retention", "--keep-within", "30d", "--history"];
 const FIVE_YEARS: u32 = 1825;
 
 fn with_right_clock(setup: TestNodeBuilder) -> RunningNode {
@@ -72,7 +72,7 @@ fn node_that_is_alone_with_a_wrong_clock_removes_nothing_and_says_why() {
     assert!(gc(&a).blocked.expect("a reason").contains("clock"));
     assert!(clock_warnings(&a).contains("this node") && stores(&a, "first version"));
 
-    a.cli(&["forget", &name]);
+    a.cli(&["node", "forget", &name]);
     assert_eq!(gc(&a).freed.versions, 1);
     assert!(!stores(&a, "first version"));
 }
@@ -120,9 +120,9 @@ fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
     assert_eq!(ours, theirs);
 
     // A purge on another node cannot list the old password.
-    let purge = ["purge", "--volume", "cell", "secret", "--yes"];
+    let purge = ["volume", "purge", "--volume", "cell", "secret", "--yes"];
     let is_done = |node: &RunningNode| {
-        let listing = node.cli(&["purge", "--json"]);
+        let listing = node.cli(&["volume", "purge", "--json"]);
         let report: PurgeReport = serde_json::from_str(&listing).expect("JSON");
         let mut nodes = report.purges.iter().flat_map(|purge| &purge.nodes);
         nodes.all(|node| node.state == PurgeState::Done)
@@ -135,7 +135,7 @@ fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
     wait_until(SOON, is_told, || a.cli(&["status"]));
     assert!(!is_done(&a) && stores(&a, "old password"));
     a.cli(&purge);
-    wait_until(SOON, || is_done(&a), || a.cli(&["purge"]));
+    wait_until(SOON, || is_done(&a), || a.cli(&["volume", "purge"]));
     assert!(!stores(&a, "old password"));
     a.cli(&restore("notes", &then));
     c.wait_for("notes", "first version");
@@ -186,7 +186,7 @@ fn times_stay_right_after_a_commit_from_the_future() {
     let date = git(&clone(&lab, &a, "clone"), &["log", "-1", "--format=%ct"]);
     assert!(date.parse::<i64>().expect("a number") <= now_s());
     b.cli(&[
-        "purge", "--volume", "cell", "config", "--before", "0s", "--yes",
+        "volume", "purge", "--volume", "cell", "config", "--before", "0s", "--yes",
     ]);
     assert!(!stores(&b, "second password"));
 }
@@ -196,7 +196,7 @@ fn times_stay_right_after_a_commit_from_the_future() {
 fn file_deleted_under_a_clock_that_is_behind_stays_for_the_period() {
     let lab = TestCluster::new();
     let a = lab.node("a").clock_ahead("-90d").start();
-    a.cli(&["retention", "--keep-within", "30d"]);
+    a.cli(&["volume", "retention", "--keep-within", "30d"]);
     commit(&a, ".gitattributes", ATTRIBUTES);
     let content = fresh_noise(100_000);
     commit(&a, "film.bin", &content);
@@ -236,5 +236,9 @@ fn lone_node_lets_nothing_expire_by_itself_in_the_hour_after_a_leap() {
     assert_eq!(clock_warnings(&a), "");
 
     let a = a.stop().clock_ahead(&format!("+{}h", 200 * 24 + 2)).start();
-    wait_until(SOON, || count_expired(&a) == 0, || a.cli(&["retention"]));
+    wait_until(
+        SOON,
+        || count_expired(&a) == 0,
+        || a.cli(&["volume", "retention"]),
+    );
 }

@@ -10,7 +10,7 @@ use harness::{RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until
 
 use super::{EXPIRED, commit, days_later, disk_use, failure, file_log, gc, remove, retention};
 
-const ONE_DAY: [&str; 4] = ["retention", "--keep-within", "1d", "--history"];
+const ONE_DAY: [&str; 5] = ["volume", "retention", "--keep-within", "1d", "--history"];
 
 pub(super) fn clone(lab: &TestCluster, node: &RunningNode, name: &str) -> PathBuf {
     git(&lab.dir(name), &["clone", "-q", &node.url("cell"), "."]);
@@ -52,7 +52,9 @@ fn cut_off(nodes: &[&RunningNode], text: &str) {
             gc(node);
             !stores(node, text)
         };
-        wait_until(SOON, is_gone, || node.cli(&["retention"]) + &node.log());
+        wait_until(SOON, is_gone, || {
+            node.cli(&["volume", "retention"]) + &node.log()
+        });
         git::fsck(&node.repo("cell"));
     }
 }

@@ -19,7 +19,7 @@ use super::{ATTRIBUTES, commit, failure, file_log, remove, wait_for_peer};
 pub(crate) const SECRET: &str = "password=hunter2";
 
 fn purge(node: &RunningNode, args: &[&str]) -> PurgeReport {
-    let output = node.cli(&[&["purge", "--json", "--volume", "cell"], args].concat());
+    let output = node.cli(&[&["volume", "purge", "--json", "--volume", "cell"], args].concat());
     serde_json::from_str(&output).expect("JSON")
 }
 
@@ -127,7 +127,7 @@ fn purged_text_is_on_no_node_and_old_clones_cannot_bring_it_back() {
         trial.rewritten_refs,
         ["refs/heads/main", "refs/heads/side", "refs/tags/v1"]
     );
-    let (code, message) = failure(&a, &["purge", "--volume", "cell", "keys"]);
+    let (code, message) = failure(&a, &["volume", "purge", "--volume", "cell", "keys"]);
     assert!(
         code == Some(1) && message.contains("nothing was purged") && a.at("keys/long").exists()
     );
@@ -142,7 +142,7 @@ fn purged_text_is_on_no_node_and_old_clones_cannot_bring_it_back() {
     assert_purged(&c);
     a.wait_for("from-c", "c");
     let is_done = || states(&purge(&a, &[])) == ["done"; 3];
-    wait_until(SOON, is_done, || a.cli(&["purge"]));
+    wait_until(SOON, is_done, || a.cli(&["volume", "purge"]));
     wait_converged(&[&a, &b, &c], "cell", SOON);
 
     let (status, body) = read_past(&b, "keys/long", &version);
@@ -178,7 +178,7 @@ fn purge_of_earlier_versions_keeps_the_file_and_other_files() {
     let run = |args: &[&str]| {
         failure(
             &a,
-            &[&["purge", "--volume", "cell", "--yes"], args].concat(),
+            &[&["volume", "purge", "--volume", "cell", "--yes"], args].concat(),
         )
     };
     for (args, code, expected) in [
@@ -217,7 +217,7 @@ fn purge_of_earlier_versions_keeps_the_file_and_other_files() {
     commit(&a, "config", "third");
     b.wait_for("config", "third");
     let b = b.kill().start();
-    b.cli(&["gc"]);
+    b.cli(&["node", "gc"]);
     assert_eq!(
         git(&clone(&lab, &b, "clone"), &["show", "HEAD:config"]),
         "third"
@@ -365,13 +365,13 @@ fn open_version_that_a_cut_has_removed_holds_a_purge() {
         commit(&a, "key", text);
         b.wait_for("key", text);
     }
-    a.cli(&["retention", "--keep-within", "1s", "--history"]);
+    a.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
     let is_cut = || {
         commit(&a, "other", fresh_noise(8));
-        a.cli(&["gc"]);
+        a.cli(&["node", "gc"]);
         !stores(&a, SECRET)
     };
-    wait_until(SOON, is_cut, || a.cli(&["retention"]));
+    wait_until(SOON, is_cut, || a.cli(&["volume", "retention"]));
 
     assert_eq!(states(&purge(&a, &["key", "--yes"])), ["done", "in-use"]);
     drop(file);
@@ -394,7 +394,7 @@ fn purge_completes_after_a_kill_at_any_step() {
         commit(&node, "key", format!("{SECRET} {turn}"));
         commit(&node, "kept", format!("kept {turn}"));
         let mut strace = crate::gc::kill_at_syscall(&node, calls[turn % 3], 1 + turn / 3);
-        node.try_cli(&["purge", "--volume", "cell", "key", "--yes"]);
+        node.try_cli(&["volume", "purge", "--volume", "cell", "key", "--yes"]);
         let setup = node.kill();
         strace.wait().expect("a child");
         node = setup.start();
@@ -424,7 +424,7 @@ fn purge_on_a_full_disk_loses_nothing_and_completes_with_room() {
         .for_each(|(bytes, n)| a.write(&format!("kept-{n}"), bytes));
     commit(&a, "key", SECRET);
     wait_converged(&[&a, &b], "cell", SOON);
-    b.cli(&["gc"]);
+    b.cli(&["node", "gc"]);
     // The node takes its reserve again while there is room, so the reserve goes once the disk is full.
     let mut filler = File::create(disk.join("filler")).expect("created");
     while filler.write_all(&vec![1; 1 << 16]).is_ok() {}
@@ -433,7 +433,7 @@ fn purge_on_a_full_disk_loses_nothing_and_completes_with_room() {
     // There is room for the purge and for a write beside the reserve, but not for a new pack of the kept files.
     let full = filler.metadata().expect("a file").len();
     filler.set_len(full - (3 << 20)).expect("truncated");
-    b.try_cli(&["purge", "--volume", "cell", "key", "--yes"]);
+    b.try_cli(&["volume", "purge", "--volume", "cell", "key", "--yes"]);
     a.wait_gone("key");
     assert!(
         b.cli(&["status"])
@@ -448,7 +448,7 @@ fn purge_on_a_full_disk_loses_nothing_and_completes_with_room() {
     git::fsck(&b.repo("cell"));
     assert_eq!(read_past(&b, "key", "1h").0, 503);
     filler.set_len(0).expect("truncated");
-    b.cli(&["gc"]);
+    b.cli(&["node", "gc"]);
     assert_purged(&b);
     for (bytes, n) in kept.iter().zip(0..) {
         assert!(fs::read(b.at(format!("kept-{n}"))).expect("read") == *bytes);
@@ -465,14 +465,17 @@ fn a_version_that_was_in_use_during_its_cut_leaves_the_disk_afterwards() {
     let open = File::open(a.at("config")).expect("opened");
     remove(&a, "config");
     commit(&a, "other", "later");
-    a.cli(&["retention", "--keep-within", "1s", "--history"]);
+    a.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
     let is_cut = || {
-        a.cli(&["gc"]);
-        failure(&a, &["purge", "--volume", "cell", "config", "--dry-run"])
-            .1
-            .contains("nothing to purge")
+        a.cli(&["node", "gc"]);
+        failure(
+            &a,
+            &["volume", "purge", "--volume", "cell", "config", "--dry-run"],
+        )
+        .1
+        .contains("nothing to purge")
     };
-    wait_until(SOON, is_cut, || a.cli(&["retention"]));
+    wait_until(SOON, is_cut, || a.cli(&["volume", "retention"]));
     assert!(stores(&a, SECRET));
     drop(open);
     wait_until(SOON, || !stores(&a, SECRET), || a.log());

@@ -8,13 +8,13 @@ use super::{ATTRIBUTES, commit, days_later, gc, retention};
 const QUESTION: &str = "Set the policy? [y/N]";
 
 fn assert_asks(node: &RunningNode, flags: &str, keys: &str, loss: &str, code: i32) {
-    let (status, screen) = node.cli_on_terminal(&format!("retention {flags}"), keys);
+    let (status, screen) = node.cli_on_terminal(&format!("volume retention {flags}"), keys);
     let (before, _) = screen.split_once(QUESTION).unwrap_or_default();
     assert!(status == Some(code) && before.contains(loss), "{screen}");
 }
 
 fn assert_goes_ahead(node: &RunningNode, flags: &str) {
-    let (status, screen) = node.cli_on_terminal(&format!("retention {flags}"), "");
+    let (status, screen) = node.cli_on_terminal(&format!("volume retention {flags}"), "");
     assert!(status == Some(0) && !screen.contains(QUESTION), "{screen}");
 }
 
@@ -44,13 +44,13 @@ fn terminal_is_asked_before_versions_expire_and_a_script_is_told() {
     assert_goes_ahead(&node, "--keep-daily 5 --yes");
     assert_eq!(policy().map(|policy| policy.keep_daily), Some(5));
 
-    node.cli(&["retention", "--keep-all"]);
+    node.cli(&["volume", "retention", "--keep-all"]);
     commit(&node, "other.bin", fresh_noise(7000));
     commit(&node, "other.bin", fresh_noise(8000));
-    let printed = node.cli(&["retention", "--keep-daily", "4"]);
+    let printed = node.cli(&["volume", "retention", "--keep-daily", "4"]);
     assert!(printed.contains("previous policy kept"), "{printed}");
     assert_eq!(policy().map(|policy| policy.keep_daily), Some(4));
-    let help = node.cli(&["retention", "--help"]);
+    let help = node.cli(&["volume", "retention", "--help"]);
     assert!(help.contains("omitted flags keep nothing"), "{help}");
 }
 
@@ -73,7 +73,7 @@ fn terminal_is_asked_before_commits_or_snapshots_expire() {
             .history
             .is_some_and(|history| history.complete_from.is_some())
     };
-    wait_until(SOON, is_cut, || node.cli(&["gc"]));
+    wait_until(SOON, is_cut, || node.cli(&["node", "gc"]));
     assert_goes_ahead(&node, daily);
     assert_asks(&node, "--keep-within 1d --history", "n\n", "1 snapshot", 1);
 }
@@ -94,7 +94,7 @@ fn amend_changes_only_the_named_flag() {
     assert_eq!(report.history.expect("a rule").refs, ["nightly-*"]);
 
     retention(&node, &["--keep-all"]);
-    let refused = node.try_cli(&["retention", "--keep-daily", "7", "--amend"]);
+    let refused = node.try_cli(&["volume", "retention", "--keep-daily", "7", "--amend"]);
     assert_eq!(refused.status.code(), Some(1));
     assert_eq!(retention(&node, &[]).policy, None);
 }

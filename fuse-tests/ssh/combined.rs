@@ -14,8 +14,8 @@ fn clients_keep_working_after_a_cut_of_the_history() {
     let node = client.node(&lab, "n1").start();
     let script = r#"
     for n in 1 2 3; do echo "version $n" >f; batch 'put f cell/f'; done
-    "$CELLFS" retention --keep-within 1s --history
-    soon bash -c '"$CELLFS" gc; rm -rf a; git clone -q node:cell a && git -C a log -p >log && ! grep "version 1" log'
+    "$CELLFS" volume retention --keep-within 1s --history
+    soon bash -c '"$CELLFS" node gc; rm -rf a; git clone -q node:cell a && git -C a log -p >log && ! grep "version 1" log'
     cd a; cmp f ../f; echo pushed >f; git commit -q -a -m x; git push -q
     batch 'get cell/f back'; cmp back f"#;
     client.run(&node, script);
@@ -41,7 +41,7 @@ fn uploads_to_a_node_with_a_wrong_clock_survive_its_drain() {
         &second,
         "batch 'get cell/small back'; [ $(cat back) = new ]",
     );
-    first.cli(&["drain", "n2"]);
+    first.cli(&["node", "drain", "n2"]);
     drop(second.stop());
     let read = |path| std::fs::read(path).expect("read");
     assert!(read(first.at("large")) == read(client.home.join("large")));

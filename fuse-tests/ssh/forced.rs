@@ -63,7 +63,7 @@ fn the_hosts_own_server_runs_the_forced_command() {
     fails 'Permission denied' scp -F ~/config a.bin node:cell/a.exe
     fails 'no shell' ssh -F ~/config node id
     fails 'prohibited' ssh -F ~/config -W 127.0.0.1:$PORT node
-    "$CELLFS" token revoke anna; fails 'Permission denied' git ls-remote node:cell"#;
+    "$CELLFS" token remove anna; fails 'Permission denied' git ls-remote node:cell"#;
     let host_key = std::fs::read_to_string(host.public_key()).expect("a key");
     client.run_at(&node, &port, "root", host_key.trim(), script);
 }

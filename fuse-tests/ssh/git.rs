@@ -145,7 +145,7 @@ fn no_commit_of_a_git_lfs_push_shows_a_pointer() {
         [ "$(git ls-remote git@node:cell main | cut -f1)" = $pushed ]
         [ "$(cat "$FOLDER/.cellfs/at/$pushed/f.bin")" = $text ]
     done
-    "$CELLFS" gc"#;
+    "$CELLFS" node gc"#;
     client.run(&node, script);
     second.wait_for("f.bin", "two\n");
     assert!(

@@ -43,7 +43,7 @@ fn no_client_takes_a_joining_node_for_an_empty_one() {
     );
     client.run(&joining, &script);
 
-    joining.cli(&["rate", "--download", "none"]);
+    joining.cli(&["node", "rate", "--download", "none"]);
     let _first = first.start();
     joining.cli(&["status", "--follow"]);
     let script = format!(

@@ -66,14 +66,14 @@ fn a_push_from_a_stale_clone_is_a_side_that_outlasts_a_cut() {
     a.write("old", "an expired version");
     a.wait_committed();
     a.write("old", "the current version");
-    a.cli(&["retention", "--keep-within", "1s", "--history"]);
+    a.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
     converge(&[&a, &b]);
     for node in [&a, &b] {
         let is_cut = || {
-            node.cli(&["gc"]);
+            node.cli(&["node", "gc"]);
             !crate::retention::history::stores(node, "an expired version")
         };
-        wait_until(SOON, is_cut, || node.cli(&["retention"]));
+        wait_until(SOON, is_cut, || node.cli(&["volume", "retention"]));
     }
 
     let [(in_folder, _), (pushed, path)] = read_sides(&b).try_into().expect("two sides");

@@ -152,7 +152,7 @@ impl StoreSequence {
         for (node, group) in self.nodes.iter().zip(self.groups) {
             if self.groups.iter().filter(|other| **other == group).count() > 1 {
                 // A member that was cut off a moment ago may keep the command from its consent.
-                node.try_cli(&["gc"]);
+                node.try_cli(&["node", "gc"]);
             }
         }
         if self.timing == CutTiming::BetweenRuns {
@@ -255,7 +255,7 @@ fn run_sequences(program: &'static StoreProgram, timing: CutTiming) {
             writes: 0,
         };
         let first = &sequence.nodes[0];
-        first.cli(&["retention", "--keep-within", "1s", "--history"]);
+        first.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
         // A program would wait for a large file of which only a part has arrived.
         if timing == CutTiming::BetweenRuns {
             first.write(".gitattributes", "work/** large=16kb\n");

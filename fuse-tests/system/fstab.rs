@@ -63,7 +63,7 @@ fn nosymfollow_stops_links_until_a_remount() {
 fn dirsync_syncs_each_change_of_a_directory_also_after_a_restart() {
     let lab = TestCluster::new();
     let node = lab.node("n1").args(["-o", "dirsync"]).start();
-    node.cli(&["restart"]);
+    node.cli(&["node", "restart"]);
     let log = lab.path("syncs");
     let mut strace = Command::new("strace")
         .args(["-f", "-y", "-e", "trace=fsync,fdatasync", "-o", text(&log)])

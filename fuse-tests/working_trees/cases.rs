@@ -301,6 +301,6 @@ fn work_done_apart_combines_beside_a_purge() {
     });
     run_cases("", &cases, |desk| {
         let secret = desk.at("purged/main/secret");
-        desk.cli(&["purge", "--yes", secret.to_str().expect("text")]);
+        desk.cli(&["volume", "purge", "--yes", secret.to_str().expect("text")]);
     });
 }

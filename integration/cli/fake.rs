@@ -15,12 +15,9 @@ use cellfs_control::lock::StateLock;
 use cellfs_control::readiness::{ReadinessReporter, ReadyInfo};
 use cellfs_control::server::ControlServer;
 use cellfs_control::table::CommandTable;
-use cellfs_services::copies::commands::{
-    LayoutCommand, PinCommand, ScrubCommand, TagsCommand, WhereCommand,
-};
+use cellfs_services::copies::commands::{LayoutCommand, PinCommand, ScrubCommand, TagsCommand};
 use cellfs_services::copies::reports::{
-    DeferredDrop, FileHolder, FilePlacement, LayoutReport, MemberTags, PinReport, PlacementReport,
-    VolumeScrubReport,
+    DeferredDrop, LayoutReport, MemberTags, PinReport, VolumeScrubReport,
 };
 use cellfs_services::handover::commands::LeaveCommand;
 use cellfs_services::handover::forget::ForgetCommand;
@@ -329,29 +326,6 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
             length_here: 100,
             pieces: Some(3),
             pieces_here: Some(1),
-        })
-    });
-    table.add_blocking(node, |_, WhereCommand(what)| {
-        let holder = |name: &str, bytes, keeps| FileHolder {
-            node: name.repeat(64),
-            name: name.to_owned(),
-            bytes,
-            keeps,
-        };
-        Ok(PlacementReport {
-            local: None,
-            files: vec![FilePlacement {
-                path: what.path,
-                id: Cid::File([7; 32]),
-                length: 20_000_000,
-                kept: false,
-                because: "--keep pinned".to_owned(),
-                coming: Some("content is fetched when it is read".to_owned()),
-                nodes: vec![holder("a", 5_000_000, false), holder("b", 20_000_000, true)],
-                placement: None,
-            }],
-            more: 2,
-            silent: vec!["c".to_owned()],
         })
     });
     table.add_blocking(node, |_, _: LayoutCommand| Ok(LayoutReport::default()));

@@ -22,9 +22,9 @@ fn add_and_get_stream_content() {
     fs::create_dir(&dir).expect("made");
     let path = |name: &str| dir.join(name).display().to_string();
     fs::write(path("abc"), "abc").expect("written");
-    assert_eq!(home.ok(&["add", &path("abc")]).trim(), ABC);
+    assert_eq!(home.ok(&["object", "add", &path("abc")]).trim(), ABC);
     let mut child = home
-        .command(&["add", "-"])
+        .command(&["object", "add", "-"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -38,9 +38,9 @@ fn add_and_get_stream_content() {
     let out = child.wait_with_output().expect("a child");
     assert!(String::from_utf8(out.stdout).expect("text").contains(ABC));
 
-    home.ok(&["get", ABC, &path("got")]);
+    home.ok(&["object", "get", ABC, &path("got")]);
     assert_eq!(fs::read(path("got")).expect("there"), b"abc");
-    assert_eq!(home.ok(&["get", ABC, "-"]), "abc");
+    assert_eq!(home.ok(&["object", "get", ABC, "-"]), "abc");
     let told = home.json(&["object", "stat", ABC, "--json"]);
     assert_eq!((&told["length"], &told["v"]), (&300.into(), &1.into()));
     let told = home.ok(&["object", "stat", ABC]);
@@ -55,20 +55,20 @@ fn corrupt_or_truncated_get_leaves_no_file() {
     let home = home();
     let out = home.dir.path().join("out").display().to_string();
     // The fake node returns `abc` for every file id.
-    let other = home.run(&["get", &"00".repeat(32), &out]);
+    let other = home.run(&["object", "get", &"00".repeat(32), &out]);
     assert!(
         other.code == 1 && other.err.contains("damaged"),
         "{}",
         other.err
     );
-    let stops = home.run(&["get", &"00".repeat(20), &out]);
+    let stops = home.run(&["object", "get", &"00".repeat(20), &out]);
     assert!(
         stops.code == 1 && stops.err.contains("the rest is gone"),
         "{}",
         stops.err
     );
     assert!(stops.err.contains("ask again"), "{}", stops.err);
-    assert_eq!(home.run(&["get", &"00".repeat(32), "-"]).code, 1);
+    assert_eq!(home.run(&["object", "get", &"00".repeat(32), "-"]).code, 1);
     let left = fs::read_dir(home.dir.path()).expect("there").flatten();
     let left: Vec<_> = left.map(|e| e.file_name()).collect();
     assert!(left.iter().all(|n| n == "mnt" || n == "state"), "{left:?}");
@@ -76,7 +76,7 @@ fn corrupt_or_truncated_get_leaves_no_file() {
     fs::write(&bad, vec![b'b'; 40 << 20]).expect("written");
     let file = fs::File::options().write(true).open(&bad).expect("there");
     std::os::unix::fs::FileExt::write_all_at(&file, b"bad", 0).expect("written");
-    let full = home.run(&["add", &bad.display().to_string()]);
+    let full = home.run(&["object", "add", &bad.display().to_string()]);
     assert!(
         full.code == 1 && full.err.contains("is full"),
         "{}",
@@ -94,7 +94,9 @@ fn import_lists_failures_and_retries_on_the_next_run() {
     }
     let text = dir.display().to_string();
     let record = home.dir.path().join("record").display().to_string();
-    let args = ["import", &text, "--record", &record, "--retry", "1"];
+    let args = [
+        "object", "import", &text, "--record", &record, "--retry", "1",
+    ];
     let output = home.run(&args);
     assert_eq!(
         (output.code, output.out.lines().count()),
@@ -126,5 +128,9 @@ fn import_lists_failures_and_retries_on_the_next_run() {
         "{}",
         output.err
     );
-    assert_eq!(home.run(&["import", &text, "--parallel", "0"]).code, 2);
+    assert_eq!(
+        home.run(&["object", "import", &text, "--parallel", "0"])
+            .code,
+        2
+    );
 }

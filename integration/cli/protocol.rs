@@ -6,8 +6,7 @@ use std::os::unix::net::UnixListener;
 use cellfs_control::Command;
 use cellfs_control::client::ControlClient;
 use cellfs_services::copies::commands::{
-    ContentSlotCommand, LayoutCommand, PathSlotCommand, PinCommand, ScrubCommand, TagsCommand,
-    WhereCommand,
+    ContentSlotCommand, LayoutCommand, PinCommand, ScrubCommand, TagsCommand, WhereCommand,
 };
 use cellfs_services::events::commands::EventQuery;
 use cellfs_services::handover::commands::{
@@ -123,9 +122,6 @@ fn requests_keep_their_lines() {
     assert_line::<TagsCommand>(r#"{"v":1,"op":"tags","set":["ssd"]}"#);
     assert_line::<LayoutCommand>(
         r#"{"v":1,"op":"placement","action":"layout","change":{"copies":"2","heal_after":60,"node":null,"weight":null,"zone":null,"reset":false,"draining":null,"add":[]},"plan":true}"#,
-    );
-    assert_line::<PathSlotCommand>(
-        r#"{"v":1,"op":"placement","action":"slot-of-path","path":"f"}"#,
     );
     assert_line::<ContentSlotCommand>(
         r#"{"v":1,"op":"placement","action":"slot-of-id","id":"bafkreif2pall7dybz7vecqka3zo24irdwabwdi4wc55jznaq75q7eaavvu"}"#,

@@ -45,6 +45,6 @@ fn a_message_and_its_confirmation_pass_through_a_third_member() {
     let nodes = cell(&net, &lab);
     net.allow_only(|a, b| a == 2 || b == 2);
     // The first attempts wait on the dead link, until the link times out.
-    let send = || nodes[0].try_cli(&["send", "tag", "--acks", "2", "--timeout", "10s"]);
+    let send = || nodes[0].try_cli(&["gossip", "send", "tag", "--acks", "2", "--timeout", "10s"]);
     wait_until(SOON, || send().status.success(), || format!("{:?}", send()));
 }

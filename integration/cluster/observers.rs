@@ -94,10 +94,10 @@ fn a_partition_shows_in_events_health_and_metrics() {
     );
     assert_eq!(near.output().matches(r#""type":"conflict""#).count(), 1);
 
-    n3.cli(&["tags", "--set", "attic"]);
+    n3.cli(&["node", "tags", "--set", "attic"]);
     members.wait_for_output(r#""tags":"attic""#);
-    n2.cli(&["leave"]);
-    n1.cli(&["forget", "n3"]);
+    n2.cli(&["node", "leave"]);
+    n1.cli(&["node", "forget", "n3"]);
     let reason = |name| members.wait_for_event(name)["reason"].to_string();
     assert!(reason("member-left n2").contains("cellfs node leave"));
     assert!(reason("member-left n3").contains("cellfs node forget"));

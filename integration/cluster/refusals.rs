@@ -97,10 +97,10 @@ fn pairing_code_is_shown_once_and_admits_the_node() {
     let log = starting.log_path();
     wait_until(
         SOON,
-        || a.cli(&["members"]).contains(&code),
-        || a.cli(&["members"]),
+        || a.cli(&["node", "list"]).contains(&code),
+        || a.cli(&["node", "list"]),
     );
-    a.cli(&["admit", &code]);
+    a.cli(&["node", "admit", &code]);
     starting.ready().wait_for("f", "1");
     let said = std::fs::read_to_string(log).expect("a log");
     assert_eq!(shown(&said), 2, "once more: {said}");
@@ -117,12 +117,12 @@ fn a_forgotten_node_gets_nothing() {
     c.wait_for("before", "1");
     // The node issues a ticket before being forgotten.
     let old_ticket = c.invite(2);
-    nodes[0].cli(&["forget", &c.id]);
+    nodes[0].cli(&["node", "forget", &c.id]);
     for n in &nodes {
         wait_until(
             SOON,
             || {
-                !n.cli(&["members", "--json"])
+                !n.cli(&["node", "list", "--json"])
                     .contains(&format!("{}\",\n    \"state\": \"member", c.id))
                     && n.status()
                         .peers
@@ -157,7 +157,7 @@ fn a_forgotten_node_gets_nothing() {
             }
         }
     }
-    let said = nodes[1].cli(&["members"]);
+    let said = nodes[1].cli(&["node", "list"]);
     assert!(said.contains("forgotten"), "{said}");
 }
 
@@ -189,17 +189,19 @@ fn a_ticket_used_on_both_sides_of_a_cut_shows_the_surplus_member() {
     for node in [&first, &second, &third] {
         wait_until(
             SOON,
-            || node.cli(&["members"]).contains(&advice),
-            || node.cli(&["members"]),
+            || node.cli(&["node", "list"]).contains(&advice),
+            || node.cli(&["node", "list"]),
         );
         assert_eq!(
-            node.cli(&["members", "--json"]).matches("surplus").count(),
+            node.cli(&["node", "list", "--json"])
+                .matches("surplus")
+                .count(),
             1
         );
         assert!(node.status().warnings.concat().contains(&advice));
     }
-    first.cli(&["forget", &fourth.id]);
-    assert!(!first.cli(&["members"]).contains("surplus"));
+    first.cli(&["node", "forget", &fourth.id]);
+    assert!(!first.cli(&["node", "list"]).contains("surplus"));
     assert!(!first.status().warnings.concat().contains(&advice));
 }
 

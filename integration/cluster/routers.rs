@@ -114,9 +114,9 @@ fn use_every_direction(a: &RunningNode, b: &RunningNode) {
 
 /// The second copy of a file can come only from the other of the two nodes.
 fn sync_and_heal(a: &RunningNode, b: &RunningNode) {
-    a.cli(&["replicas", "1"]);
+    a.cli(&["copies", "1"]);
     a.write("healed", fresh_noise(5 << 20));
-    a.cli(&["sync", "--on", "all", "--timeout", "60s"]);
+    a.cli(&["sync", "--level", "all", "--timeout", "60s"]);
     let wait_for_copies = |count| {
         let has_count = || {
             let file = copies::where_file(a, "healed");
@@ -126,10 +126,10 @@ fn sync_and_heal(a: &RunningNode, b: &RunningNode) {
                 .count()
                 == count
         };
-        wait_until(SOON, has_count, || a.cli(&["layout"]));
+        wait_until(SOON, has_count, || a.cli(&["copies", "layout"]));
     };
     wait_for_copies(1);
-    a.cli(&["replicas", "2"]);
+    a.cli(&["copies", "2"]);
     wait_for_copies(2);
 }
 
@@ -214,7 +214,7 @@ fn advice_names_the_members_own_port_and_the_members_that_are_cut_off() {
     let [server, a, b] = start_homes(&net, &lab, &[]);
     wait_for_path(&a, "n3", |path| path == "forwarded n1");
     let forget = |node: &RunningNode, name| {
-        String::from_utf8_lossy(&node.try_cli(&["forget", name]).stderr).into_owned()
+        String::from_utf8_lossy(&node.try_cli(&["node", "forget", name]).stderr).into_owned()
     };
     let warning = forget(&a, "n1");
     assert!(
@@ -487,7 +487,7 @@ fn three_members_forward_in_a_row_but_not_for_a_forgotten_one() {
     wait_for_path(first, "n5", |path| path == "forwarded n2 n3 n4");
     use_every_direction(first, last);
 
-    first.cli(&["forget", "n5", "--yes"]);
+    first.cli(&["node", "forget", "n5", "--yes"]);
     for name in ["n1", "n2", "n3", "n4"] {
         wait_for_path(last, name, str::is_empty);
     }

@@ -120,7 +120,7 @@ fn ranges_and_conditions_hold_for_small_and_large_files() {
     }
     client.put(".gitattributes", "*.bin large=1kb").expect(201);
     client.put("small.bin", fresh_noise(2000)).expect(201);
-    assert!(a.cli(&["where", "small.bin"]).contains("a (all)"));
+    assert!(a.cli(&["info", "small.bin"]).contains("kept, because"));
     assert_eq!(client.put("empty", "").expect(201).json()["path"], "empty");
     assert_eq!(client.get("empty").expect(200).body, b"");
 }

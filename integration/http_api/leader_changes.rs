@@ -83,7 +83,7 @@ fn no_increment_is_lost_while_nodes_restart_and_join() {
                 nodes.push(lab.node("n4").join(&nodes[0].invite(1)).start());
             }
             if round / 3 % 2 == 1 {
-                nodes[round % 3].cli(&["restart"]);
+                nodes[round % 3].cli(&["node", "restart"]);
             } else {
                 let stopped = nodes.remove(round % 3).stop();
                 await_progress();

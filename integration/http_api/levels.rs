@@ -54,8 +54,9 @@ fn conditional_writes_through_all_nodes_meet_at_the_leader() {
         clients[1].get("counter?consistency=all&timeout=60s").text(),
         "15"
     );
-    let located: Value =
-        serde_json::from_str(&nodes[2].cli(&["locate", "--json", "counter"])).expect("JSON");
+    let info: Value =
+        serde_json::from_str(&nodes[2].cli(&["info", "--json", "counter"])).expect("JSON");
+    let located = &info["locate"];
     assert_eq!(Vec::from_iter(&judges), [&located["owner"]]);
     assert_eq!(
         clients[0].get("/v1/locate/cell/counter").json()["owner"],
@@ -109,7 +110,7 @@ fn a_large_file_counts_only_on_the_nodes_that_keep_it() {
         reply.expect(200).header("cellfs-replicas").to_owned()
     };
     assert_eq!([copies_of("small"), copies_of("large")], ["3/3", "2/3"]);
-    thin.cli(&["pin", "pinned"]);
+    thin.cli(&["copies", "pin", "pinned"]);
     assert_eq!(replicas("pinned", 6 << 20), "3/3");
     a.write("by-folder", fresh_noise(7 << 20));
     assert_eq!(
@@ -158,13 +159,13 @@ fn sync_and_fsync_wait_for_their_level_and_lose_nothing() {
     synchronous.write_all(b"at once").expect("written");
     assert_eq!(on_b.get("synchronous").text(), "at once");
     drop(synchronous);
-    a.cli(&["restart"]);
+    a.cli(&["node", "restart"]);
 
     let b = b.stop();
     assert_eq!(write_and_sync(&a, "scratch"), Ok(()));
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| write_and_sync(&a, "second"));
-        let failed = a.try_cli(&["sync", "--on", "quorum", "--timeout", "2500ms", "--json"]);
+        let failed = a.try_cli(&["sync", "--level", "quorum", "--timeout", "2500ms", "--json"]);
         let report: Value = serde_json::from_slice(&failed.stdout).expect("JSON");
         assert_eq!(failed.status.code(), Some(1));
         assert_eq!(report["lacking"][0]["name"], "b");
@@ -174,8 +175,8 @@ fn sync_and_fsync_wait_for_their_level_and_lose_nothing() {
                 && messages.contains("durable on 1 of 2 nodes; the change stays"),
             "{messages}"
         );
-        assert_eq!(a.try_cli(&["sync", "--on", "3"]).status.code(), Some(2));
-        assert_eq!(a.cli(&["sync", "--on", "1"]), "durable on 1 of 2 nodes");
+        assert_eq!(a.try_cli(&["sync", "--level", "3"]).status.code(), Some(2));
+        assert_eq!(a.cli(&["sync", "--level", "1"]), "durable on 1 of 2 nodes");
         assert_eq!(waiting.join().expect("no panic"), Err(Some(libc::EIO)));
     });
     let b = b.start();

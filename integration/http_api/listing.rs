@@ -118,10 +118,10 @@ fn a_read_token_gets_nothing_that_clones_leave_out() {
     writer.put("p/build/big", fresh_noise(5 << 20)).expect(201);
     writer.put("p/public", "public").expect(201);
     let place: serde_json::Value =
-        serde_json::from_str(&a.cli(&["where", "--json", "p/build/big"])).expect("JSON");
+        serde_json::from_str(&a.cli(&["info", "--json", "p/build/big"])).expect("JSON");
     let by_id = format!(
         "/v1/objects/{}",
-        place["files"][0]["id"].as_str().expect("an id")
+        place["large"]["files"][0]["id"].as_str().expect("an id")
     );
     let past = format!("p/.env?at={}", early.header("cellfs-version"));
     let blob = "/v1/objects/536aca34dbae6b2b8af26bebdcba83543c9546f0";

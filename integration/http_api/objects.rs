@@ -21,7 +21,7 @@ fn objects_spread_at_their_level_and_stay_deleted() {
     on_a.get("/v1/objects/nonsense").expect(400);
     std::fs::write(lab.path("hello"), "hello world\n").expect("written");
     assert_eq!(
-        a.cli(&["add", lab.path("hello").to_str().expect("UTF-8")]),
+        a.cli(&["object", "add", lab.path("hello").to_str().expect("UTF-8")]),
         HELLO
     );
     let listed = on_b.get("/v1/objects?consistency=all").json();
@@ -49,7 +49,7 @@ fn objects_spread_at_their_level_and_stay_deleted() {
     let delete = format!("DELETE {hello}?consistency=quorum&timeout=60s");
     on_a.call(&delete).expect(200);
     on_a.call(&delete).expect(404);
-    assert!(!b.try_cli(&["get", HELLO, "-"]).status.success());
+    assert!(!b.try_cli(&["object", "get", HELLO, "-"]).status.success());
 
     // The confirmation of b was true, and the absent node learns everything from b.
     drop(a.kill());
@@ -68,5 +68,5 @@ fn objects_spread_at_their_level_and_stay_deleted() {
     );
     assert!(part.expect(206).body == big[4_000_000..]);
     on_c.put("/v1/objects", "hello world\n").expect(201);
-    assert_eq!(c.cli(&["get", HELLO, "-"]), "hello world");
+    assert_eq!(c.cli(&["object", "get", HELLO, "-"]), "hello world");
 }

@@ -8,8 +8,8 @@ use harness::curl::CurlClient;
 
 /// Returns how many of the owners of a path have its content.
 fn count_owners_with_content(node: &RunningNode, path: &str) -> usize {
-    let located: Value =
-        serde_json::from_str(&node.cli(&["locate", "--json", path])).expect("JSON");
+    let info: Value = serde_json::from_str(&node.cli(&["info", "--json", path])).expect("JSON");
+    let located = &info["locate"];
     let holders = located["holders"].as_array().expect("a list");
     let owners = located["placement"]["owners"].as_array().expect("a list");
     let has_content = |owner: &&Value| holders.contains(&owner["node"]);
@@ -23,7 +23,7 @@ fn sharded_keys_and_objects_count_their_owners_at_every_level() {
     let lab = TestCluster::new();
     let nodes = lab.cell(3);
     let client = CurlClient::writer(&nodes[0]);
-    nodes[0].cli(&["replicas", "2"]);
+    nodes[0].cli(&["copies", "2"]);
     let rules = "one* large=0 copies=1\ntwo* large=0\n";
     client
         .put(".gitattributes?consistency=all&timeout=60s", rules)
@@ -102,8 +102,11 @@ fn all_waits_for_the_node_that_stands_in_for_an_owner_that_declines() {
     put(".gitattributes", b"keys/* large=0 copies=2\n");
     put("keys/first", b"first");
     // The rule applies to later files even if the present one cannot go yet.
-    let _perhaps_deferred =
-        nodes[2].try_cli(&["drop", nodes[2].at("keys").to_str().expect("UTF-8")]);
+    let _perhaps_deferred = nodes[2].try_cli(&[
+        "copies",
+        "drop",
+        nodes[2].at("keys").to_str().expect("UTF-8"),
+    ]);
     for n in 0..5 {
         assert_eq!(put(&format!("keys/{n}"), &fresh_noise(99)), "2/2");
     }
@@ -138,7 +141,7 @@ fn a_created_volume_appears_on_its_hosts_and_nowhere_else() {
         await_volume(node, "plain");
         await_volume(node, "posted");
     }
-    late.cli(&["tags", "--set", "ssd"]);
+    late.cli(&["node", "tags", "--set", "ssd"]);
     await_volume(&late, "media");
     for node in [&a, &back] {
         assert!(!node.state().join("volumes/media").exists());

@@ -139,7 +139,10 @@ fn proxied_requests_need_a_token_and_get_public_links() {
     assert!(upload_link(&client).contains("https://a.example/cell.git/"));
     let flags = ["--public-url", "https://b.example:8/c/"];
     let b = lab.node("b").serve().args(flags).start();
-    assert!(b.cli(&["url"]).ends_with("@b.example:8/c/cell.git"));
+    assert!(
+        b.cli(&["volume", "url"])
+            .ends_with("@b.example:8/c/cell.git")
+    );
     assert!(upload_link(&CurlClient::writer(&b)).contains("https://b.example:8/c/cell.git/"));
 }
 

@@ -87,7 +87,7 @@ test_folder() {
             mv f g; chmod 2750 g; touch -d @1000000000 g; sync g; stat -c '%a %U %s %Y' g; cat soft"
         on one "cd /mnt/cell/app/$dir && mknod device c 1 5 && mknod disk b 7 0 && chown anna device && rm device disk"
     done
-    expect app/node_modules on one 'cellfs ignore'
+    expect app/node_modules on one 'cellfs volume ignore'
     wait_until prints $'a\nb' on two 'cat /mnt/cell/app/src/soft'
     expect src on two 'ls /mnt/cell/app'
 
@@ -102,7 +102,7 @@ test_folder() {
 
     step "that user's writes to a large file bypass the node"
     as_anna one 'head -c 3M /dev/urandom >/mnt/cell/app/large'
-    on one 'cellfs sync --on all' >/dev/null
+    on one 'cellfs sync --level all' >/dev/null
     before=$(write_requests)
     [ "$before" -gt 0 ] || fail 'the metrics do not count writes'
     as_anna one 'echo appended >>/mnt/cell/app/large'

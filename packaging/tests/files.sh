@@ -77,7 +77,7 @@ git init -q -b main "$work/project"
 echo pushed >"$work/project/f"
 git -C "$work/project" add f
 git -C "$work/project" commit -q -m 'Add a file'
-git -C "$work/project" push -q "$(cellfs url --write)" main
+git -C "$work/project" push -q "$(cellfs volume url --write)" main
 wait_until prints pushed cat "$work/folder/f"
 cellfs umount --all >/dev/null
 

@@ -1,6 +1,4 @@
-//! The commands `replicas`, `layout`, `drain` and `slot`.
-
-use std::path::PathBuf;
+//! The commands `copies`, `copies layout` and `node drain`, and the owners of an object in `info`.
 
 use cellfs_base::config::{parse_weight, parse_zone};
 use cellfs_base::copy_number::CopyNumber;
@@ -8,17 +6,16 @@ use cellfs_base::duration;
 use cellfs_base::readable::{format_bytes, format_seconds};
 use cellfs_control::failure::CommandResult;
 use cellfs_services::copies::commands::{
-    ContentSlotCommand, LayoutChange, LayoutCommand, PathSlotCommand, PlannedNode,
+    ContentSlotCommand, LayoutChange, LayoutCommand, PlannedNode,
 };
 use cellfs_services::copies::reports::{FileTotal, LayoutReport, SlotReport};
 use cellfs_services::handover::commands::AwaitDrainCommand;
 use cellfs_services::objects::commands::ObjectQuery;
 use clap::Args;
 
-use super::args::{OutputArgs, StateArgs, VolumeArgs};
+use super::args::{OutputArgs, StateArgs};
 use super::leave::show_progress_during;
 use super::output::{TextTable, or_text, print_line, print_names, print_note, short_id};
-use super::volume_paths::resolve_path;
 
 #[derive(Debug, Args)]
 pub(super) struct ReplicasArgs {
@@ -29,7 +26,7 @@ pub(super) struct ReplicasArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     heal_after: Option<u64>,
     /// Show what the change would move, without applying it
-    #[arg(long, alias = "plan")]
+    #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     show: OutputArgs,
@@ -50,7 +47,7 @@ pub(super) struct LayoutArgs {
     #[arg(long, conflicts_with_all = ["weight", "zone"])]
     reset: bool,
     /// Show what the change would move, without applying it
-    #[arg(long, alias = "plan")]
+    #[arg(long)]
     dry_run: bool,
     /// Plan for a new node of this weight; may be repeated
     #[arg(long, value_name = "SIZE[,ZONE]", requires = "dry_run", value_parser = parse_planned_node)]
@@ -70,19 +67,8 @@ pub(super) struct DrainArgs {
     #[arg(long)]
     no_wait: bool,
     /// Show what the change would move, without applying it
-    #[arg(long, alias = "plan")]
+    #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    show: OutputArgs,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct SlotArgs {
-    /// A content id, or a large file: a path in a mounted folder, or relative to the root of --volume
-    #[arg(value_name = "CONTENT")]
-    content: PathBuf,
-    #[command(flatten)]
-    volume: VolumeArgs,
     #[command(flatten)]
     show: OutputArgs,
 }
@@ -196,16 +182,6 @@ fn print_report(report: &LayoutReport) -> CommandResult<()> {
     }
     let title = "these members have not confirmed the change";
     print_names(title, &report.unreached)
-}
-
-pub(super) fn slot(args: &SlotArgs) -> CommandResult<()> {
-    if let Some(id) = args.content.to_str().and_then(|text| text.parse().ok()) {
-        return print_object_slot(args.volume.object(id)?, &args.show);
-    }
-    let mut client = args.show.connect()?;
-    let of = resolve_path(&mut client, &args.content, &args.volume)?;
-    args.show
-        .print(&client.call(&PathSlotCommand(of))?, print_slot)
 }
 
 pub(super) fn print_object_slot(object: ObjectQuery, show: &OutputArgs) -> CommandResult<()> {

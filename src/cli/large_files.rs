@@ -1,37 +1,22 @@
-//! The commands about the large files of this node: `where`, `why`, `pin`, `unpin`, `drop` and `tags`.
+//! The commands about the large files of this node: `pin`, `unpin`, `drop` and `tags`, and their lines in `info`.
 
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::copies::commands::{PinCommand, TagsCommand, WhereCommand};
+use cellfs_services::copies::commands::{PinCommand, TagsCommand};
 use cellfs_services::copies::reports::{FilePlacement, PinReport, PlacementReport};
 use cellfs_services::volumes::commands::PathRequest;
 use clap::Args;
 
 use super::args::OutputArgs;
-use super::output::{
-    TextTable, or_text, print_json, print_json_list, print_line, print_names, print_omitted,
-    short_id,
-};
-use super::volume_paths::{PathArgs, resolve_path, resolve_target};
-
-fn query_placement(args: &PathArgs) -> CommandResult<PlacementReport> {
-    let mut client = args.show.connect()?;
-    let what = resolve_path(&mut client, &args.path, &args.volume)?;
-    client.call(&WhereCommand(what))
-}
+use super::output::{TextTable, or_text, print_json_list, print_line, print_omitted, short_id};
+use super::volume_paths::{PathArgs, resolve_target};
 
 pub(super) fn print_local(local: &VolumePath) -> CommandResult<()> {
     print_line(format!(
         "{local} stays on this node: a .cellfsignore matched when it was created. It is neither \
          committed nor sent."
     ))
-}
-
-fn print_notes(report: &PlacementReport) -> CommandResult<()> {
-    report.local.iter().try_for_each(print_local)?;
-    print_omitted(report.more, "more")?;
-    print_names("unreachable", &report.silent)
 }
 
 /// Formats the amount stored per node.
@@ -58,44 +43,6 @@ pub(super) fn tabulate(report: &PlacementReport) -> TextTable<'_, FilePlacement>
         .column("NODES", |row| {
             or_text(describe_holders(row), "no reachable node")
         })
-}
-
-pub(super) fn whereabouts(args: &PathArgs) -> CommandResult<()> {
-    let report = query_placement(args)?;
-    if args.show.json {
-        return print_json(&report);
-    }
-    tabulate(&report).print()?;
-    for file in &report.files {
-        if let Some(placement) = &file.placement {
-            print_line(format!("{}: {}", file.path, placement.summary))?;
-        }
-    }
-    print_notes(&report)
-}
-
-pub(super) fn why(args: &PathArgs) -> CommandResult<()> {
-    let report = query_placement(args)?;
-    if args.show.json {
-        return print_json(&report);
-    }
-    for f in &report.files {
-        print_line(&f.path)?;
-        let kept = if f.kept { "is" } else { "is not" };
-        print_line(format!("  it {kept} to be kept here: {}", f.because))?;
-        if let Some(placement) = &f.placement {
-            print_line(format!("  {}", placement.summary))?;
-        }
-        match &f.coming {
-            None => print_line("  all of it is here")?,
-            Some(how) => print_line(format!("  not all of it is here; {how}"))?,
-        }
-        match describe_holders(f) {
-            None => print_line("  no connected node has any of its content")?,
-            Some(holders) => print_line(format!("  stored on: {holders}"))?,
-        }
-    }
-    print_notes(&report)
 }
 
 /// Sets the rule for a path, and prints how much of its content is here.

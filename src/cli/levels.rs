@@ -1,4 +1,4 @@
-//! The commands `sync` and `locate`, and the sentences about consistency levels.
+//! The command `sync`, and the sentences about consistency levels.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use cellfs_base::readable::format_count;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::health::commands::VerdictAge;
-use cellfs_services::levels::commands::{CountHostsCommand, LocateCommand, SyncCommand};
+use cellfs_services::levels::commands::{CountHostsCommand, SyncCommand};
 use cellfs_services::levels::reports::ReplicaReport;
 use cellfs_services::volumes::commands::PathRequest;
 use clap::Args;
@@ -17,16 +17,16 @@ use serde_json::json;
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::cells::{self, LocalCell, hints};
-use super::output::{TextTable, print_json, print_line, print_note, sanitize, short_id};
+use super::output::{print_json, print_line, print_note, sanitize};
 use super::status::{ask_for_overview, describe_sole_copies};
-use super::volume_paths::{PathArgs, resolve_path, select_volume};
+use super::volume_paths::{resolve_path, select_volume};
 
 #[derive(Debug, Args)]
 pub(super) struct SyncArgs {
     /// File or directory whose large files must arrive too [default: the whole volume]
     path: Option<PathBuf>,
     /// The nodes that must have the writes on disk: a number, quorum or all
-    #[arg(long, alias = "on", value_name = "LEVEL", default_value = "all", value_parser = parse_level)]
+    #[arg(long, value_name = "LEVEL", default_value = "all", value_parser = parse_level)]
     level: ConsistencyLevel,
     /// Give up after this long; the writes stay and go on spreading
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_timeout)]
@@ -176,31 +176,4 @@ pub(super) fn describe_progress(progress: Option<&ReplicaReport>) -> String {
             reached.describe_lacking()
         ),
     }
-}
-
-pub(super) fn locate(args: &PathArgs) -> CommandResult<()> {
-    let mut client = args.show.connect()?;
-    let of = resolve_path(&mut client, &args.path, &args.volume)?;
-    let report = client.call(&LocateCommand(of))?;
-    if args.show.json {
-        return print_json(&report);
-    }
-
-    let is_owner = |node| report.owner.as_ref() == Some(node);
-    TextTable::new(&report.nodes)
-        .column("NODE", |row| short_id(&row.node))
-        .column("NAME", |row| &row.name)
-        .optional("ROLE", |row| is_owner(&row.node).then_some("owner"))
-        .column("CONTENT", |row| match (row.reachable, &row.version) {
-            (false, _) => "unreachable",
-            (true, None) => "absent",
-            (true, Some(_)) if report.holders.contains(&row.node) => "complete",
-            (true, Some(_)) => "incomplete",
-        })
-        .optional("VERSION", |row| row.version.as_ref())
-        .print()?;
-    report
-        .placement
-        .iter()
-        .try_for_each(|placement| print_line(&placement.summary))
 }

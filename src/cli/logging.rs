@@ -1,20 +1,16 @@
 //! Logging to standard error. A background node's standard error is `<state>/log`.
 
-mod moved_modules;
-
 use std::io;
 
 use cellfs_base::config::{LogFormat, NodeOptions};
 use cellfs_control::failure::{CommandError, CommandResult};
 use tracing_subscriber::EnvFilter;
 
-use self::moved_modules::follow_moved_modules;
-
 /// The consensus library logs an error for each message to an absent voter. A filter that names it overrides this.
 const QUIET_LIBRARIES: &str = "openraft=off";
 
 pub(super) fn parse_filter(options: &NodeOptions) -> CommandResult<EnvFilter> {
-    let directives = format!("{QUIET_LIBRARIES},{}", follow_moved_modules(&options.log));
+    let directives = format!("{QUIET_LIBRARIES},{}", options.log);
     EnvFilter::try_new(directives).map_err(|e| {
         CommandError::usage(format!("--log {}: {e}", options.log))
             .hint("for example: --log debug, or --log warn,cellfs=debug")

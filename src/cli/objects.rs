@@ -70,7 +70,7 @@ pub(super) fn open(path: &Path) -> CommandResult<File> {
 #[derive(Debug, Args)]
 struct ObjectWaitArgs {
     /// Return once these nodes have the change on disk: a number, quorum or all [default: this node]
-    #[arg(long, alias = "on", value_name = "LEVEL", value_parser = parse_level)]
+    #[arg(long, value_name = "LEVEL", value_parser = parse_level)]
     level: Option<ConsistencyLevel>,
     /// Give up waiting for --level after this long; the change stays and goes on spreading
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = parse_timeout)]

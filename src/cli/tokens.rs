@@ -26,7 +26,7 @@ pub(super) enum TokenSubcommand {
     /// List the tokens and links, without their secrets
     List(OutputArgs),
     /// Revoke a token or a link on all nodes; url:read and url:write replace the tokens of `cellfs volume url`
-    #[command(aliases = ["revoke", "rm", "delete"])]
+    #[command(aliases = ["rm", "delete"])]
     Remove {
         /// The token's name
         name: String,

@@ -66,14 +66,14 @@ fn a_large_file_for_one_reader() {
         wait(name, there);
     };
     write_noise(&from, mib);
-    let id = a.cli(&["add", text(&from)]);
+    let id = a.cli(&["object", "add", text(&from)]);
     measure("cellfs get of what was added", &|| {
-        b.cli(&["get", &id, text(&to)]);
+        b.cli(&["object", "get", &id, text(&to)]);
     });
     run(Command::new("cmp").args([&from, &to]));
     std::fs::remove_file(&to).expect("removed");
     measure("cellfs get of what is here", &|| {
-        b.cli(&["get", &id, text(&to)]);
+        b.cli(&["object", "get", &id, text(&to)]);
     });
     std::fs::remove_file(&to).expect("removed");
     write_noise(&from, mib);
@@ -82,7 +82,7 @@ fn a_large_file_for_one_reader() {
     let sum = run(Command::new("sha256sum").arg(&from));
     let sum = sum.split_whitespace().next().expect("a sum").to_owned();
     measure("cellfs get of a file of the folder", &|| {
-        b.cli(&["get", &sum, text(&to)]);
+        b.cli(&["object", "get", &sum, text(&to)]);
     });
     std::fs::remove_file(&to).expect("removed");
     write_noise(&from, mib);
@@ -98,10 +98,12 @@ fn a_large_file_for_one_reader() {
     copy(&from, &a.at("kept"));
     seen("kept");
     measure("pinned, until all of it is here", &|| {
-        b.cli(&["pin", text(&b.at("kept"))]);
+        b.cli(&["copies", "pin", text(&b.at("kept"))]);
         let is_kept = || {
-            let report = b.cli(&["where", "--json", text(&b.at("kept"))]);
-            let report: PlacementReport = serde_json::from_str(&report).expect("JSON");
+            let report = b.cli(&["info", "--json", text(&b.at("kept"))]);
+            let mut info: serde_json::Value = serde_json::from_str(&report).expect("JSON");
+            let report: PlacementReport =
+                serde_json::from_value(info["large"].take()).expect("a report");
             let mine = |h: &FileHolder| h.node == b.id && h.keeps && h.bytes == len;
             report.files.iter().any(|f| f.nodes.iter().any(mine))
         };

@@ -18,13 +18,13 @@ fn wait_for_state(node: &RunningNode, state: &str) {
         let mut nodes = purges.iter().flat_map(|purge| &purge.nodes);
         nodes.all(|node| node.state.as_str() == state)
     };
-    wait_until(SOON, is_reached, || node.cli(&["purge"]));
+    wait_until(SOON, is_reached, || node.cli(&["volume", "purge"]));
 }
 
 fn add(lab: &TestCluster, node: &RunningNode, bytes: &[u8]) -> String {
     let path = lab.path("object");
     fs::write(&path, bytes).expect("written");
-    let id = node.cli(&["add", &path.to_string_lossy()]);
+    let id = node.cli(&["object", "add", &path.to_string_lossy()]);
     id.trim().to_owned()
 }
 
@@ -54,7 +54,7 @@ fn later_version_holds_a_purge_until_it_is_accepted_or_removed() {
     wait_for_state(&a, "held");
     assert_eq!(a.read("removed"), format!("{SECRET} edited"));
     assert!(
-        a.cli(&["purge"])
+        a.cli(&["volume", "purge"])
             .contains("cellfs volume purge accepted --accept")
     );
 
@@ -96,7 +96,7 @@ fn new_document_holds_a_purge_until_a_printed_command_decides() {
         "{warnings}"
     );
 
-    let said = a.cli(&["purge"]);
+    let said = a.cli(&["volume", "purge"]);
     let run_printed = |start: &str| {
         let line = said.lines().find(|line| line.starts_with(start));
         let (_, command) = line
@@ -105,7 +105,7 @@ fn new_document_holds_a_purge_until_a_printed_command_decides() {
         a.cli(&Vec::from_iter(command.split(' ').chain(["--yes"])));
     };
     run_printed("To remove scans/visa");
-    assert!(a.cli(&["purge"]).contains("held"));
+    assert!(a.cli(&["volume", "purge"]).contains("held"));
     run_printed("To keep what stays");
     wait_for_state(&a, "done");
     assert!(!a.status().warnings.concat().contains("purge"));
@@ -128,7 +128,10 @@ fn object_refuses_or_holds_a_purge_and_leaves_no_copy_after_its_deletion() {
     commit(&a, "keys/small", small);
     commit(&a, "keys/large.bin", &large);
     let id = add(&lab, &b, small);
-    let (code, message) = failure(&a, &["purge", "--volume", "cell", "keys", "--yes"]);
+    let (code, message) = failure(
+        &a,
+        &["volume", "purge", "--volume", "cell", "keys", "--yes"],
+    );
     assert!(code == Some(1) && message.contains(&id), "{message}");
     a.cli(&["object", "rm", &id]);
 
@@ -140,8 +143,8 @@ fn object_refuses_or_holds_a_purge_and_leaves_no_copy_after_its_deletion() {
     assert_purged(&a);
     let b = b.start();
     wait_for_state(&a, "held");
-    assert!(a.cli(&["purge"]).contains(&id));
-    assert!(a.try_cli(&["get", &id, "-"]).stdout == large);
+    assert!(a.cli(&["volume", "purge"]).contains(&id));
+    assert!(a.try_cli(&["object", "get", &id, "-"]).stdout == large);
     a.cli(&["object", "rm", &id]);
     wait_for_state(&a, "done");
     assert_purged(&a);
@@ -177,7 +180,7 @@ fn start_with_earlier_purge(lab: &TestCluster) -> (RunningNode, String) {
 fn object_holds_a_purge_of_a_small_file_by_an_earlier_release() {
     let lab = TestCluster::new();
     let (node, id) = start_with_earlier_purge(&lab);
-    assert_eq!(node.cli(&["get", &id, "-"]).trim(), SECRET);
+    assert_eq!(node.cli(&["object", "get", &id, "-"]).trim(), SECRET);
     node.cli(&["object", "rm", &id]);
     wait_for_state(&node, "done");
     assert_purged(&node);
@@ -214,6 +217,7 @@ fn node_that_joined_after_a_cut_deletes_the_chunks_of_a_snapshot() {
     let lab = TestCluster::new();
     let a = lab.first("a");
     a.cli(&[
+        "volume",
         "retention",
         "--keep-within",
         "1d",

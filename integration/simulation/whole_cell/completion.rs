@@ -34,7 +34,7 @@ fn check_transfers(cell: &Cell, node: Node) -> StepResult {
 fn check_purges_end(cell: &Cell, node: Node) -> StepResult {
     let mut report = Value::Null;
     let have_ended = eventually(WORK_TIME, || {
-        report = cell.run(node, &["purge", "--json"]).json();
+        report = cell.run(node, &["volume", "purge", "--json"]).json();
         let purges = items(&report["purges"]).iter();
         let mut nodes = purges.flat_map(|purge| items(&purge["nodes"]));
         // The others do not know of a node that has left behind a cut.

@@ -94,7 +94,7 @@ pub(super) fn crash_between_disk_calls(cell: &mut Cell, step: &Step) -> StepResu
 
     let content = create_content(cell, step.word(3));
     let result = match (step.word(1), peer) {
-        ("gc", _) => cell.run(node, &["gc"]).accept().map(drop),
+        ("gc", _) => cell.run(node, &["node", "gc"]).accept().map(drop),
         ("convert", _) => take_text(cell, &format!("convert {} {path} force", name_of(node))),
         ("purge", Some(peer)) => take_text(cell, &format!("purge {} {path} whole", name_of(peer))),
         ("receive", Some(peer)) => store(cell, peer, path, content).map(drop),

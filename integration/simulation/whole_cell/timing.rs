@@ -52,13 +52,13 @@ fn write_and_ask_once(cell: &mut Cell, step: &Step) -> StepResult {
     if step.word(2) == "get" {
         let bytes = cell.ledger.contents.bytes(content);
         let id = data_encoding::HEXLOWER.encode(&Sha256::digest(&bytes));
-        let reply = cell.run(node, &["get", &id, "-"]);
+        let reply = cell.run(node, &["object", "get", &id, "-"]);
         if reply.stdout != bytes {
             let said = String::from_utf8_lossy(&reply.stderr).into_owned();
             return violate("a new file is not found by its id", said);
         }
     } else {
-        let locate = || cell.run(node, &["locate", path, "--json"]).json();
+        let locate = || cell.run(node, &["info", path, "--json"]).json()["locate"].take();
         let at_once = locate();
         std::thread::sleep(SCAN_TIME);
         if at_once["placement"].is_null() && !locate()["placement"].is_null() {
@@ -74,7 +74,7 @@ pub(super) fn purge_in_transit(cell: &mut Cell, step: &Step) -> StepResult {
     require(receiver != step.node(0))?;
     settle(cell)?;
     let limit = |cell: &Cell, rate| {
-        let words = ["rate", "--download", rate, "--limit-local"];
+        let words = ["node", "rate", "--download", rate, "--limit-local"];
         cell.run(receiver, &words).accept()
     };
     limit(cell, "32K")?;

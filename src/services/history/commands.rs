@@ -196,7 +196,7 @@ pub struct DeletedFilesCommand {
 }
 command!(DeletedFilesCommand, "deleted" => DeletedFiles, NO_TIMEOUT);
 
-/// The parameters of `cellfs merges`.
+/// The parameters of `cellfs volume merges`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergesCommand {
     /// The volume. Defaults to the node's volume.

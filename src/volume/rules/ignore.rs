@@ -115,7 +115,7 @@ impl Volume {
         }
     }
 
-    /// Lists the topmost local entries, sorted by path, for `cellfs status`, `why` and `ignore`.
+    /// Lists the topmost local entries, sorted by path, for `cellfs status`, `info` and `volume ignore`.
     ///
     /// # Errors
     /// Fails on an I/O or object store error.

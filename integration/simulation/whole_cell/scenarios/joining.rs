@@ -39,7 +39,7 @@ fn assert_withheld(cell: &Cell, node: Node) {
     for words in [
         &["log"][..],
         &["deleted"],
-        &["purge", "old/1", "--dry-run"],
+        &["volume", "purge", "old/1", "--dry-run"],
         &["volume", "retention", "--keep-within", "1s", "--dry-run"],
         &["copies", "1", "--dry-run"],
         &["volume", "convert", "--media"],

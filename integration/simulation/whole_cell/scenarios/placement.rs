@@ -148,7 +148,7 @@ fn a_damaged_copy_lets_no_good_one_go() {
         wait_for_copies(cell, &files, &[2, 3, 4], 3);
 
         // The repair does not end while the test looks.
-        let rate = |rate: &str| format!("rate --download {rate} --limit-local");
+        let rate = |rate: &str| format!("node rate --download {rate} --limit-local");
         command(cell, 3, &rate("8K"));
         spoil_content(cell, 3);
         play(cell, "replicas n1 2");

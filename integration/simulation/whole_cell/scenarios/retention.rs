@@ -15,7 +15,7 @@ fn open_cell(cell: &mut Cell) {
     command(
         cell,
         1,
-        &format!("retention --keep-within {PERIOD_SECONDS}s"),
+        &format!("volume retention --keep-within {PERIOD_SECONDS}s"),
     );
 }
 
@@ -107,7 +107,8 @@ fn a_longer_period_keeps_the_daily_states_that_are_now_inside_it() {
         play(cell, "write n1 a/2 small; write n1 b/2 small; pass-month");
         play(cell, "delete n1 a/2; write n1 b/2 small; pass-month");
         play(cell, "policy n1 month+history; gc n1");
-        let longer = "retention --keep-within 365d --keep-daily 60 --keep-monthly 24 --history";
+        let longer =
+            "volume retention --keep-within 365d --keep-daily 60 --keep-monthly 24 --history";
         command(cell, 1, longer);
         play(cell, "gc n1; join n2 share");
     });

@@ -3,20 +3,30 @@
 use std::fs;
 use std::time::Duration;
 
+use cellfs_base::path::VolumePath;
+use cellfs_control::client::ControlClient;
+use cellfs_control::failure::CommandResult;
+use cellfs_services::copies::commands::WhereCommand;
 use cellfs_services::copies::reports::{FilePlacement, PinReport, PlacementReport};
+use cellfs_services::volumes::commands::PathRequest;
 
 use super::{RunningNode, wait_until};
 
 /// Timeout for evicting unwanted content, allowing for concurrent tests.
 pub const LONG: Duration = Duration::from_secs(90);
 
-pub fn where_report(node: &RunningNode, path: &str) -> PlacementReport {
-    let at = node.at(path);
-    let told = node.cli(&["where", "--json", at.to_str().expect("UTF-8")]);
-    serde_json::from_str(&told).unwrap_or_else(|e| panic!("{e}: {told}"))
+/// Asks a node for the large files at a path, like `cellfs info`, but without that command's other questions.
+fn ask_for_placement(node: &RunningNode, path: &str) -> CommandResult<PlacementReport> {
+    let path = VolumePath::new(path.as_bytes()).expect("a path");
+    let request = PathRequest { volume: None, path };
+    ControlClient::connect(node.state())?.call(&WhereCommand(request))
 }
 
-/// Returns the `cellfs where` report for a single file.
+pub fn where_report(node: &RunningNode, path: &str) -> PlacementReport {
+    ask_for_placement(node, path).expect("large files")
+}
+
+/// Returns the placement of a single file.
 pub fn where_file(node: &RunningNode, path: &str) -> FilePlacement {
     let mut all = where_report(node, path);
     assert_eq!(all.files.len(), 1, "{all:?}");
@@ -31,7 +41,7 @@ pub fn copy_on_node(file: &FilePlacement, of: &RunningNode) -> (bool, u64) {
 
 pub fn run_pin_command(node: &RunningNode, what: &str, path: &str) -> Result<PinReport, String> {
     let at = node.at(path);
-    let out = node.try_cli(&[what, "--json", at.to_str().expect("UTF-8")]);
+    let out = node.try_cli(&["copies", what, "--json", at.to_str().expect("UTF-8")]);
     if !out.status.success() {
         return Err(String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned());
     }
@@ -45,15 +55,13 @@ pub fn wait_for_file(node: &RunningNode, path: &str, len: usize) {
 
 /// Waits until `by` reports the retention state `keeps` for node `of`.
 pub fn wait_for_copy(by: &RunningNode, path: &str, of: &RunningNode, keeps: bool) {
-    let at = by.at(path);
-    let command = ["where", at.to_str().expect("UTF-8")];
-    let is_listed = || by.try_cli(&command).status.success();
-    wait_until(LONG, is_listed, || format!("{:?}", by.try_cli(&command)));
+    let ask = || ask_for_placement(by, path);
+    wait_until(LONG, || ask().is_ok(), || format!("{:?}", ask()));
     let is_so = || copy_on_node(&where_file(by, path), of).0 == keeps;
     wait_until(LONG, is_so, || format!("{:?}", where_file(by, path)));
 }
 
-/// Retries `cellfs drop` until enough peers are connected.
+/// Retries `cellfs copies drop` until enough peers are connected.
 pub fn wait_for_drop(node: &RunningNode, path: &str) -> PinReport {
     let mut last = run_pin_command(node, "drop", path);
     wait_until(

@@ -31,7 +31,7 @@ impl CurlClient {
 
     /// Returns a client with the node's own read token.
     pub fn reader(node: &RunningNode) -> Self {
-        Self::from_url(node, &node.cli(&["url"]))
+        Self::from_url(node, &node.cli(&["volume", "url"]))
     }
 
     fn from_url(node: &RunningNode, url: &str) -> Self {

@@ -609,7 +609,7 @@ impl RunningNode {
 
     /// Returns a git URL with push access.
     pub fn url(&self, volume: &str) -> String {
-        self.cli(&["url", "--write", "--volume", volume])
+        self.cli(&["volume", "url", "--write", "--volume", volume])
     }
 
     pub fn status(&self) -> NodeStatus {

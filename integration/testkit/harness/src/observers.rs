@@ -28,7 +28,7 @@ impl BackgroundProcess {
     /// Starts `cellfs watch --json`.
     pub fn watch(state: &Path, args: &[&str], output: PathBuf) -> Self {
         let mut command = Command::new(program());
-        command.args(["watch", "--json"]).args(args);
+        command.args(["volume", "watch", "--json"]).args(args);
         Self::spawn(command.env("CELLFS_STATE", state), output)
     }
 
@@ -137,7 +137,7 @@ pub fn count_steps(node: &RunningNode, step: &str) -> u64 {
 
 /// Returns the `Authorization` header for the token of `cellfs url`.
 pub fn url_token_header(node: &RunningNode, flags: &[&str]) -> String {
-    let url = node.cli(&[&["url"], flags].concat());
+    let url = node.cli(&[&["volume", "url"], flags].concat());
     let token = url.split([':', '@']).nth(2).expect("a token");
     format!("Authorization: Bearer {token}")
 }

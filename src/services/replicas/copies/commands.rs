@@ -1,4 +1,4 @@
-//! Declares and serves `cellfs where`, `pin`, `tags`, `replicas`, `layout`, `slot` and `scrub`.
+//! Declares and serves `cellfs copies`, `node tags` and `node scrub`, and the questions of `cellfs info` about copies.
 
 use std::sync::Arc;
 
@@ -87,11 +87,6 @@ pub struct LayoutCommand {
 }
 command!(LayoutCommand, "placement layout" => LayoutReport, NO_TIMEOUT);
 
-/// Returns the owners of a large file.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct PathSlotCommand(pub PathRequest);
-command!(PathSlotCommand, "placement slot-of-path" => SlotReport, NO_TIMEOUT);
-
 /// Returns the owners of an object, or of a large file by its content.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ContentSlotCommand(pub ObjectQuery);
@@ -116,10 +111,6 @@ impl PlacementService {
                 LayoutAction::Apply
             };
             this.change_layout(change, action).await
-        });
-        table.add(self, |this, PathSlotCommand(path)| async move {
-            this.refresh_claims().await;
-            this.blocking(move |this| this.slot_of_path(&path)).await
         });
         table.add(self, |this, ContentSlotCommand(query)| async move {
             this.refresh_claims().await;

@@ -1,4 +1,4 @@
-//! Declares and serves `cellfs sync`, `locate`, `object rm` and `add --level`.
+//! Declares and serves `cellfs sync`, `info`, `object remove` and `object add --level`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The reports of `cellfs sync` and `cellfs locate`, which the HTTP API answers with too.
+//! The reports of `cellfs sync` and `cellfs info`, which the HTTP API answers with too.
 
 use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::path::VolumePath;

@@ -1,4 +1,4 @@
-//! Asks members for their version of a path: before a read, and for `cellfs locate`.
+//! Asks members for their version of a path: before a read, and for `cellfs info`.
 //!
 //! A member's version needs no comparison with others. Once this node's view contains the member's
 //! heads, the ordinary merge shows the newest version.

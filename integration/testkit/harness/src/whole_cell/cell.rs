@@ -354,7 +354,7 @@ impl Cell {
 
     /// Returns the URL of a node's HTTP port, with a token that may write.
     pub fn find_server(&self, node: Node) -> StepResult<String> {
-        let url = self.run(node, &["url", "--write"]).accept()?;
+        let url = self.run(node, &["volume", "url", "--write"]).accept()?;
         let (server, _) = url.rsplit_once('/').expect("a URL");
         Ok(server.to_owned())
     }

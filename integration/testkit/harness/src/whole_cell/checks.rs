@@ -93,7 +93,7 @@ pub fn check_purges(cell: &Cell, node: Node) -> StepResult<bool> {
     if purged.is_empty() {
         return Ok(true);
     }
-    let report = cell.run(node, &["purge", "--json"]).json();
+    let report = cell.run(node, &["volume", "purge", "--json"]).json();
     let states = || {
         items(&report["purges"])
             .iter()
@@ -246,7 +246,7 @@ pub fn settle(cell: &mut Cell) -> StepResult {
             .map(|member| cell.status(*member).0.to_string());
         let policies = members
             .iter()
-            .map(|member| cell.run(*member, &["retention"]).text());
+            .map(|member| cell.run(*member, &["volume", "retention"]).text());
         let evidence = statuses.chain(policies).collect::<Vec<_>>().join("\n");
         return violate("the nodes do not converge", evidence);
     };
@@ -355,7 +355,10 @@ impl Reader {
                 cell.folder(node).read(&shown, limit)
             }
             Place::Branch { name, path } => {
-                let url = cell.run(node, &["url"]).accept().map_err(refused)?;
+                let url = cell
+                    .run(node, &["volume", "url"])
+                    .accept()
+                    .map_err(refused)?;
                 let clone = cell.scratch();
                 let args = [
                     "clone",
@@ -374,7 +377,7 @@ impl Reader {
                 cloned.accept().map_err(refused)?;
                 std::fs::read(clone.join(path)).into()
             }
-            Place::Object(id) => cell.run_within(node, &["get", id, "-"], limit),
+            Place::Object(id) => cell.run_within(node, &["object", "get", id, "-"], limit),
             Place::Restricted(path) => {
                 let route = format!("/v1/files/{RESTRICTED_VOLUME}/{path}");
                 cell.call_http(node, "GET", &route, b"").map_err(refused)?

@@ -1,4 +1,4 @@
-//! Handlers for `cellfs copies`, `layout`, `drain` and `slot`.
+//! Handlers for `cellfs copies`, `copies layout` and `node drain`, and for the owners of an object.
 
 use std::sync::Arc;
 
@@ -23,7 +23,6 @@ use crate::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
 use crate::members::find_member;
 use crate::objects::commands::ObjectQuery;
 use crate::roles::{COPIES_SETTING, HEAL_AFTER_SETTING, NodeFacts, node_setting};
-use crate::volumes::commands::PathRequest;
 
 /// Translates a change into settings.
 fn settings_of(change: &LayoutChange, node: NodeId, drain_mark: Option<String>) -> SettingChanges {
@@ -203,20 +202,6 @@ impl PlacementService {
         let snapshot = self.volumes.history(volume).current_snapshot(&tip);
         let entry = snapshot.find(path).ok()??;
         (entry.kind == FileKind::Large).then_some(entry.blob)
-    }
-
-    pub(crate) fn slot_of_path(&self, request: &PathRequest) -> CommandResult<SlotReport> {
-        let volume = self.volumes.require_received(request.volume.clone())?;
-        drop(volume.settled_view(&request.path));
-        volume.flush_held()?;
-        let head = self.large_file_at(&volume, &request.path);
-        self.keep.scan_with_items(&volume)?;
-        let item = head.map(|head| self.keep.item_by_head(&volume, &head));
-        let item = item.transpose()?.flatten().ok_or_else(|| {
-            CommandError::failed(format!("there is no large file at /{}", request.path))
-                .hint("small files are on every node; `cellfs info DIR` lists the large ones")
-        })?;
-        self.slot_report(&volume, &item)
     }
 
     pub(crate) fn slot_of_id(&self, query: &ObjectQuery) -> CommandResult<SlotReport> {

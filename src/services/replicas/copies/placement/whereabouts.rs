@@ -1,4 +1,4 @@
-//! Handlers for the commands on large-file placement: `where`, `why`, `pin`, `unpin`, `drop` and
+//! Handlers for the commands on large-file placement: `info`, `pin`, `unpin`, `drop` and
 //! `tags`.
 //!
 //! Invariant: a peer's copy status is queried for every command and never cached. Threads: the

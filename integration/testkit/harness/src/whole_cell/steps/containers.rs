@@ -133,7 +133,7 @@ pub(super) fn check_out(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// A new secret must cost no member its place, which the next `settle` would show.
 pub(super) fn replace_secret(cell: &mut Cell, step: &Step) -> StepResult {
-    cell.run(step.node(0), &["secret", "replace"])
+    cell.run(step.node(0), &["node", "secret", "replace"])
         .accept()
         .map(drop)
 }

@@ -52,7 +52,7 @@ pub(super) fn sync(cell: &mut Cell, step: &Step) -> StepResult {
     let argument = cell.argument(node, path);
     let level = step.word(2);
     let timeout = cell.format_timeout(4);
-    let args = ["sync", &argument, "--on", level, "--timeout", &timeout];
+    let args = ["sync", &argument, "--level", level, "--timeout", &timeout];
     if path == LOCAL_FILE || path == "never" {
         let said = cell.run(node, &args).accept()?;
         if said.contains("durable on") {
@@ -72,7 +72,7 @@ pub(super) fn sync(cell: &mut Cell, step: &Step) -> StepResult {
 pub(super) fn set_number(cell: &mut Cell, step: &Step) -> StepResult {
     cell.has_layout = true;
     cell.has_new_number = true;
-    let reply = cell.run(step.node(0), &["replicas", step.word(1)]);
+    let reply = cell.run(step.node(0), &["copies", step.word(1)]);
     reply.accept().map(drop)
 }
 
@@ -92,7 +92,7 @@ pub(super) fn drop_file(cell: &mut Cell, step: &Step) -> StepResult {
     require(cell.folder(node).exists(path))?;
     cell.has_layout = true;
     cell.has_new_number = true;
-    let reply = cell.run_briefly(node, &["drop", &cell.argument(node, path)]);
+    let reply = cell.run_briefly(node, &["copies", "drop", &cell.argument(node, path)]);
     reply.accept().map(drop)
 }
 

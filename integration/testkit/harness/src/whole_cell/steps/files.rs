@@ -63,9 +63,9 @@ pub(super) fn write(cell: &mut Cell, step: &Step) -> StepResult {
 
 /// Interrupts the node's transfers, and writes during the pause.
 pub(super) fn write_paused(cell: &mut Cell, step: &Step) -> StepResult {
-    cell.run(step.node(0), &["pause"]).accept()?;
+    cell.run(step.node(0), &["node", "pause"]).accept()?;
     let written = write(cell, step);
-    cell.run(step.node(0), &["resume"]).accept()?;
+    cell.run(step.node(0), &["node", "resume"]).accept()?;
     written
 }
 
@@ -179,7 +179,7 @@ pub(super) fn push(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let path = step.word(1).to_owned();
     let content = create_content(cell, step.word(2));
-    let url = cell.run(node, &["url", "--write"]).accept()?;
+    let url = cell.run(node, &["volume", "url", "--write"]).accept()?;
     let clone = cell.scratch();
     let name = format!("side{content}");
     write_durably(&clone.join(&path), &cell.ledger.contents.bytes(content)).expect("written");
@@ -218,7 +218,8 @@ fn store_object(cell: &mut Cell, node: Node, content: ContentId, way: &str) -> S
         reply.accept()?;
         reply.json()["id"].as_str().expect("an id").to_owned()
     } else {
-        cell.run(node, &["add", &cell.stage(content)]).accept()?
+        cell.run(node, &["object", "add", &cell.stage(content)])
+            .accept()?
     };
     cell.ledger.versions[version].place = Place::Object(id);
     cell.ledger.acknowledge(version);

@@ -47,6 +47,7 @@ pub fn cut_off(cell: &mut Cell, step: &Step) -> StepResult {
 pub(super) fn limit_rate(cell: &mut Cell, step: &Step) -> StepResult {
     let rate = step.word(1);
     let args = [
+        "node",
         "rate",
         "--upload",
         rate,

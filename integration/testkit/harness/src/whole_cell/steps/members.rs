@@ -49,7 +49,7 @@ fn list_others(cell: &Cell, node: Node) -> Vec<Node> {
 pub(super) fn drain(cell: &mut Cell, step: &Step) -> StepResult {
     cell.has_layout = true;
     cell.has_new_number = true;
-    let reply = cell.run_briefly(step.node(0), &["drain", step.word(1)]);
+    let reply = cell.run_briefly(step.node(0), &["node", "drain", step.word(1)]);
     reply.accept()?;
     let others = list_others(cell, step.node(1));
     check_disks(
@@ -62,7 +62,7 @@ pub(super) fn drain(cell: &mut Cell, step: &Step) -> StepResult {
 
 pub(super) fn cancel_drain(cell: &mut Cell, step: &Step) -> StepResult {
     require(cell.has_layout)?;
-    let reply = cell.run(step.node(0), &["drain", step.word(1), "--cancel"]);
+    let reply = cell.run(step.node(0), &["node", "drain", step.word(1), "--cancel"]);
     reply.accept().map(drop)
 }
 
@@ -75,7 +75,7 @@ pub(super) fn leave(cell: &mut Cell, step: &Step) -> StepResult {
     require(cell.members().len() > nodes.len())?;
     let replies = cell
         .lab
-        .run_on_all(&nodes, &["leave"], cell.add_link_time(PATIENCE));
+        .run_on_all(&nodes, &["node", "leave"], cell.add_link_time(PATIENCE));
     finish_leave(cell, nodes, &replies)
 }
 
@@ -192,7 +192,7 @@ pub(super) fn force_leave(cell: &mut Cell, step: &Step) -> StepResult {
     let scan = cell.scan(node);
     lost.retain(|version| scan.has_all_of(version.content, &cell.ledger.contents));
     let has_reserve = cell.state(node).join("reserve").exists();
-    let reply = cell.run(node, &["leave", "--force"]);
+    let reply = cell.run(node, &["node", "leave", "--force"]);
     // A node whose reserve is used up cannot store that it has left.
     if !reply.is_ok() && cell.lab.is_impaired(node) && !has_reserve {
         return reply.accept().map(drop);
@@ -227,7 +227,7 @@ fn destroy_and_forget(cell: &mut Cell, step: &Step, flags: &[&str]) -> StepResul
     cell.kill(node);
     let lost = list_sole_copies(cell, host, node);
     let has_reserve = cell.lab.state(host).join("reserve").exists();
-    let reply = cell.run(host, &[&["forget", step.word(1)], flags].concat());
+    let reply = cell.run(host, &[&["node", "forget", step.word(1)], flags].concat());
     let lacks_room = !has_reserve && reply.text().contains("No space left on device");
     if lacks_room
         || reply

@@ -38,7 +38,7 @@ fn store_through(
 
 fn sync_locally(cell: &Cell, node: Node, path: &str) -> Reply {
     let path = cell.argument(node, path);
-    cell.run(node, &["sync", &path, "--on", "1", "--timeout", "60s"])
+    cell.run(node, &["sync", &path, "--level", "1", "--timeout", "60s"])
 }
 
 /// Checks that a head has a version that `sync` has confirmed.

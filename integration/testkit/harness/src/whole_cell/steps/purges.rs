@@ -57,7 +57,7 @@ pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
     };
     require(cell.ledger.versions.iter().any(is_at_path))?;
     let argument = cell.argument(node, path);
-    let mut args = vec!["purge", &argument, "--yes", "--json"];
+    let mut args = vec!["volume", "purge", &argument, "--yes", "--json"];
     let revision = list_earlier(cell, node, path).pop();
     let mut due = Vec::new();
     match mode {
@@ -134,7 +134,10 @@ pub(super) fn accept(cell: &mut Cell, step: &Step) -> StepResult {
             .iter()
             .any(|purge| is_below(&purge.path, path)),
     )?;
-    let reply = cell.run(node, &["purge", &cell.argument(node, path), "--accept"]);
+    let reply = cell.run(
+        node,
+        &["volume", "purge", &cell.argument(node, path), "--accept"],
+    );
     reply.accept()?;
     for purge in cell
         .ledger

@@ -38,7 +38,7 @@ pub(super) fn push_change(cell: &mut Cell, step: &Step) -> StepResult {
     let opened = fs::File::open(folder.join(&old_directory)).map_err(refuse)?;
     let old_ino = opened.metadata().map_err(refuse)?.ino();
 
-    let url = cell.run(node, &["url", "--write"]).accept()?;
+    let url = cell.run(node, &["volume", "url", "--write"]).accept()?;
     let clone = cell.scratch();
     run_git(
         cell,

@@ -140,11 +140,11 @@ pub(super) fn export(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     // Another build can be older than the command.
     let is_own_build = std::env::var_os("CELLFS_TEST_PROGRAM").is_none();
-    require(is_own_build || cell.run(node, &["export", "--help"]).is_ok())?;
+    require(is_own_build || cell.run(node, &["volume", "export", "--help"]).is_ok())?;
     let target = cell.scratch();
     let is_stopped = !cell.is_running(node);
     let state_before = is_stopped.then(|| describe_tree(cell.state(node)));
-    let reply = cell.run_briefly(node, &["export", &target.display().to_string()]);
+    let reply = cell.run_briefly(node, &["volume", "export", &target.display().to_string()]);
     if state_before.is_some_and(|before| before != describe_tree(cell.state(node))) {
         return violate("export changes the state directory", reply.text());
     }

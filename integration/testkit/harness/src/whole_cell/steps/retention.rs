@@ -13,7 +13,7 @@ pub(super) const MOMENT: Duration = Duration::from_millis(1200);
 const MONTH_DAYS: i64 = 40;
 
 pub fn read_policy(cell: &Cell, node: Node) -> Option<Policy> {
-    let report = cell.run(node, &["retention", "--json"]).json();
+    let report = cell.run(node, &["volume", "retention", "--json"]).json();
     let period = match report.get("policy")?["keep_within"].as_u64() {
         None => Period::Forever,
         Some(1) => Period::Second,
@@ -40,7 +40,7 @@ pub(super) fn set_policy(cell: &mut Cell, step: &Step) -> StepResult {
         period,
         cuts_history: name.ends_with("+history"),
     };
-    let mut args = vec!["retention"];
+    let mut args = vec!["volume", "retention"];
     args.extend(
         flags
             .split(' ')
@@ -59,7 +59,7 @@ pub(super) fn set_policy(cell: &mut Cell, step: &Step) -> StepResult {
 
 pub(super) fn collect(cell: &mut Cell, step: &Step) -> StepResult {
     std::thread::sleep(MOMENT);
-    cell.run(step.node(0), &["gc"]).accept().map(drop)
+    cell.run(step.node(0), &["node", "gc"]).accept().map(drop)
 }
 
 /// Leaves the cell alone for two rounds of upkeep, after which the nodes have renewed their caches.

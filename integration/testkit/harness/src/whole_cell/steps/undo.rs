@@ -73,7 +73,7 @@ fn make_mistake(
 /// Returns whether a purge tells the user that it waits for a decision on this content, which another node has saved
 /// again before it knew of the purge. Until that decision, the content is an ordinary version.
 fn is_reported_as_staying(cell: &Cell, node: Node, content: ContentId) -> bool {
-    let report = cell.run(node, &["purge", "--json"]).json();
+    let report = cell.run(node, &["volume", "purge", "--json"]).json();
     let purges = items(&report["purges"]).iter();
     let unlisted = purges.flat_map(|purge| items(&purge["unlisted"]));
     unlisted
