@@ -1,9 +1,10 @@
 //! SFTP version 3 with the extensions of OpenSSH, as an adapter over the services `Files` and `uploads`.
 //!
-//! `wire` has the packets. `tree` shows the volumes as the directories of `/`, and resolves a `path`. `names` has the
+//! `wire` encodes the packets. `tree` shows the volumes as the directories of `/`, and resolves a `path`. `names` has the
 //! requests that change names, and `handles` the handles.
 //!
 //! Invariant: a session answers its requests one after the other, so each sees the effects of all earlier ones.
+//! The server of `russh-sftp` is not used, because it stops at the first answer that it cannot send.
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
@@ -20,16 +21,17 @@ use cellfs_base::tasks;
 use cellfs_services::files::ClientCredentials;
 use cellfs_services::uploads::{OpenFileRequest, UploadClient, UploadError, UploadPlace};
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
+use russh_sftp::extensions;
+use russh_sftp::protocol::{
+    Extended, FileAttributes, Open, OpenFlags, Packet, Read, SftpHandle, SftpString,
+};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt};
 
-use self::handles::{HandleTable, SftpHandle, unknown_handle};
+use self::handles::{HandleTable, OpenEntry, unknown_handle};
 use self::names::ExistingTarget;
 use self::path::PathEnding;
 use self::tree::{FinalLink, SftpTree, UMASK};
-use self::wire::{
-    DATA_BYTES_MAX, PACKET_BYTES_MAX, SftpAnswer, SftpAttributes, SftpFailure, SftpReader,
-    SftpResult, open_flag, request,
-};
+use self::wire::{DATA_BYTES_MAX, PACKET_BYTES_MAX, SftpAnswer, SftpFailure, SftpResult};
 use super::{SessionInput, SessionOutput, SshGateway};
 
 /// One client's session.
@@ -75,11 +77,11 @@ pub(super) async fn serve(
     };
     let mut explained = None;
     while let Some(packet) = read_packet(&mut input).await? {
-        let mut packet = SftpReader(packet);
-        let (Ok(kind), Ok(id)) = (packet.byte(), packet.u32()) else {
+        // Even a malformed request gets an answer with its id, which follows the type.
+        let Some(&[_, id @ ..]) = packet.first_chunk::<5>() else {
             return Err(io::Error::other("the input is not SFTP"));
         };
-        let answer = session.answer(kind, packet).await;
+        let answer = session.answer(packet).await;
         let explanation = answer.as_ref().err().and_then(SftpFailure::explain);
         // Many writes are under way when the first one fails.
         if let Some(line) =
@@ -88,73 +90,69 @@ pub(super) async fn serve(
             let _ = output.send_error(line.clone().into()).await;
             explained = Some(line);
         }
+        let answer = wire::encode(u32::from_be_bytes(id), answer)?;
         // sshfs does not wait for the answer to a close, so requests count even after the client has gone.
-        let _ = output.send(wire::encode(id, answer)).await;
+        let _ = output.send(answer).await;
     }
     Ok(())
 }
 
 impl SftpSession<'_> {
-    async fn answer(&mut self, kind: u8, mut packet: SftpReader) -> SftpResult<SftpAnswer> {
-        if kind == request::INIT {
+    async fn answer(&mut self, packet: Bytes) -> SftpResult<SftpAnswer> {
+        let request = wire::decode_request(packet)?;
+        if let Packet::Init(_) = request {
             return Ok(SftpAnswer::Version);
         }
 
         // Open files ask the service nothing, and must not outlast a revocation.
         self.tree.authorize()?;
-        let first = packet.string()?;
-        match kind {
-            request::OPEN => {
-                let flags = packet.u32()?;
-                return self.open_file(&first, flags, packet.attributes()?).await;
-            }
-            request::OPENDIR => return self.open_directory(&first).await,
-            request::READ => return self.read(&first, packet.u64()?, packet.u32()?).await,
-            request::READDIR => return self.list(&first).await,
-            request::FSTAT => return self.describe_handle(&first).await,
-            request::STAT => return self.describe_path(&first, FinalLink::Follow).await,
-            request::LSTAT => return self.describe_path(&first, FinalLink::Keep).await,
-            request::REALPATH => {
-                let resolved = self.tree.resolve(&first, FinalLink::Follow).await?;
+        match request {
+            Packet::Open(open) => return self.open_file(&open).await,
+            Packet::OpenDir(open) => return self.open_directory(&open.path).await,
+            Packet::Read(read) => return self.read(&read).await,
+            Packet::ReadDir(read) => return self.list(&read.handle).await,
+            Packet::Fstat(stat) => return self.describe_handle(&stat.handle).await,
+            Packet::Stat(stat) => return self.describe_path(&stat.path, FinalLink::Follow).await,
+            Packet::Lstat(stat) => return self.describe_path(&stat.path, FinalLink::Keep).await,
+            Packet::RealPath(asked) => {
+                let resolved = self.tree.resolve(&asked.path, FinalLink::Follow).await?;
                 let entry = (resolved.path.to_bytes(), resolved.found.unwrap_or_default());
                 return Ok(SftpAnswer::Names(vec![entry]));
             }
-            request::READLINK => return self.read_link(&first).await,
-            request::EXTENDED => return self.answer_extension(&first, packet).await,
-            request::WRITE => {
-                let file = self.handles.file(&first)?;
-                file.write(packet.u64()?, packet.string()?).await?;
+            Packet::ReadLink(read) => return self.read_link(&read.path).await,
+            Packet::Extended(extended) => return self.answer_extension(extended).await,
+            Packet::Write(write) => {
+                let file = self.handles.file(&write.handle)?;
+                file.write(write.offset, write.data.into()).await?;
             }
-            request::CLOSE => self.handles.close(&first).await?,
-            request::FSETSTAT => self.change_handle(&first, packet.attributes()?).await?,
-            request::SETSTAT => self.change_path(&first, packet.attributes()?).await?,
-            request::REMOVE => self.remove_file(&first).await?,
-            request::RMDIR => self.remove_directory(&first).await?,
-            request::RENAME => {
-                self.rename(&first, &packet.string()?, ExistingTarget::Refuse)
+            Packet::Close(close) => self.handles.close(&close.handle).await?,
+            Packet::FSetStat(change) => self.change_handle(&change.handle, &change.attrs).await?,
+            Packet::SetStat(change) => self.change_path(&change.path, &change.attrs).await?,
+            Packet::Remove(remove) => self.remove_file(&remove.filename).await?,
+            Packet::RmDir(remove) => self.remove_directory(&remove.path).await?,
+            Packet::Rename(rename) => {
+                self.rename(&rename.oldpath, &rename.newpath, ExistingTarget::Refuse)
                     .await?;
             }
-            request::MKDIR => self.make_directory(&first, &packet.attributes()?).await?,
-            // OpenSSH sends the target first, against the specification, and other clients follow it.
-            request::SYMLINK => self.make_link(&packet.string()?, &first).await?,
+            Packet::MkDir(make) => self.make_directory(&make.path, &make.attrs).await?,
+            // OpenSSH swaps the two fields, against the specification, and other clients follow it.
+            Packet::Symlink(link) => self.make_link(&link.targetpath, &link.linkpath).await?,
             _ => return Err(SftpFailure::unsupported()),
         }
         Ok(SftpAnswer::Done)
     }
 
-    async fn answer_extension(
-        &mut self,
-        name: &[u8],
-        mut packet: SftpReader,
-    ) -> SftpResult<SftpAnswer> {
-        match name {
-            b"posix-rename@openssh.com" => {
-                let from = packet.string()?;
-                self.rename(&from, &packet.string()?, ExistingTarget::Overwrite)
-                    .await?;
+    async fn answer_extension(&mut self, extended: Extended) -> SftpResult<SftpAnswer> {
+        match &*extended.request {
+            extensions::POSIX_RENAME => {
+                let (from, to): (SftpString, SftpString) = wire::decode_fields(extended.data)?;
+                self.rename(&from, &to, ExistingTarget::Overwrite).await?;
             }
-            b"fsync@openssh.com" => self.handles.file(&packet.string()?)?.sync().await?,
-            b"limits@openssh.com" => {
+            extensions::FSYNC => {
+                let handle = wire::decode_fields(extended.data)?;
+                self.handles.file(&handle)?.sync().await?;
+            }
+            extensions::LIMITS => {
                 let limits = [
                     PACKET_BYTES_MAX,
                     DATA_BYTES_MAX,
@@ -163,20 +161,18 @@ impl SftpSession<'_> {
                 ];
                 return Ok(SftpAnswer::Numbers(limits.map(|limit| limit as u64).into()));
             }
-            b"statvfs@openssh.com" => {
-                let resolved = self
-                    .tree
-                    .resolve(&packet.string()?, FinalLink::Follow)
-                    .await?;
+            extensions::STATVFS => {
+                let path: SftpString = wire::decode_fields(extended.data)?;
+                let resolved = self.tree.resolve(&path, FinalLink::Follow).await?;
                 resolved.require()?;
                 return self
                     .describe_disk(self.tree.locate(&resolved.path).ok())
                     .await;
             }
-            b"fstatvfs@openssh.com" => {
-                let place = match self.handles.get(&packet.string()?)? {
-                    SftpHandle::File { file, .. } => Some(file.place()),
-                    SftpHandle::Directory(path, _) => self.tree.locate(path).ok(),
+            "fstatvfs@openssh.com" => {
+                let place = match self.handles.get(&wire::decode_fields(extended.data)?)? {
+                    OpenEntry::File { file, .. } => Some(file.place()),
+                    OpenEntry::Directory(path, _) => self.tree.locate(path).ok(),
                 };
                 return self.describe_disk(place).await;
             }
@@ -202,21 +198,16 @@ impl SftpSession<'_> {
         })
     }
 
-    async fn open_file(
-        &mut self,
-        text: &[u8],
-        flags: u32,
-        asked: SftpAttributes,
-    ) -> SftpResult<SftpAnswer> {
-        let has = |flag| flags & flag != 0;
+    async fn open_file(&mut self, open: &Open) -> SftpResult<SftpAnswer> {
+        let has = |flag| open.pflags.contains(flag);
         let request = OpenFileRequest {
-            reads: has(open_flag::READ),
-            writes: has(open_flag::WRITE),
-            appends: has(open_flag::APPEND),
-            creates: has(open_flag::CREATE),
-            is_exclusive: has(open_flag::EXCLUSIVE),
-            truncates: has(open_flag::TRUNCATE),
-            mode: asked.mode.map(|mode| mode & 0o777 & !UMASK),
+            reads: has(OpenFlags::READ),
+            writes: has(OpenFlags::WRITE),
+            appends: has(OpenFlags::APPEND),
+            creates: has(OpenFlags::CREATE),
+            is_exclusive: has(OpenFlags::EXCLUDE),
+            truncates: has(OpenFlags::TRUNCATE),
+            mode: open.attrs.permissions.map(|mode| mode & 0o777 & !UMASK),
         };
         let number = self.handles.take_number()?;
         let slot = self.handles.take_slot()?;
@@ -228,11 +219,11 @@ impl SftpSession<'_> {
         } else {
             FinalLink::Follow
         };
-        let resolved = self.tree.resolve(text, final_link).await?;
-        let refusal = match resolved.found {
+        let resolved = self.tree.resolve(&open.filename, final_link).await?;
+        let refusal = match &resolved.found {
             None if !request.creates => Some(UploadError::NotFound),
             Some(_) if is_exclusive => Some(UploadError::Exists),
-            Some(found) if found.is_directory() => Some(UploadError::IsDirectory),
+            Some(found) if found.is_dir() => Some(UploadError::IsDirectory),
             _ => (resolved.ending != PathEnding::Name).then_some(UploadError::IsDirectory),
         };
         if let Some(refusal) = refusal {
@@ -248,34 +239,35 @@ impl SftpSession<'_> {
         let opening = self.tree.uploads.open(&self.tree.client, &place, request);
         let file = Box::new(Box::pin(opening).await?);
         self.handles
-            .insert(number, SftpHandle::File { file, _slot: slot });
+            .insert(number, OpenEntry::File { file, _slot: slot });
         Ok(SftpAnswer::Handle(number))
     }
 
     async fn open_directory(&mut self, text: &[u8]) -> SftpResult<SftpAnswer> {
         let resolved = self.tree.resolve(text, FinalLink::Follow).await?;
-        if !resolved.require()?.is_directory() {
+        if !resolved.require()?.is_dir() {
             return Err(SftpFailure::missing("not a directory"));
         }
         let number = self.handles.take_number()?;
         self.handles.insert(
             number,
-            SftpHandle::Directory(resolved.path, Some(Vec::new())),
+            OpenEntry::Directory(resolved.path, Some(Vec::new())),
         );
         Ok(SftpAnswer::Handle(number))
     }
 
-    async fn read(&mut self, handle: &[u8], at: u64, len: u32) -> SftpResult<SftpAnswer> {
-        let len = DATA_BYTES_MAX.min(len as usize);
-        let bytes = self.handles.file(handle)?.read(at, len).await?;
+    async fn read(&mut self, read: &Read) -> SftpResult<SftpAnswer> {
+        let len = DATA_BYTES_MAX.min(read.len as usize);
+        let file = self.handles.file(&read.handle)?;
+        let bytes = file.read(read.offset, len).await?;
         if bytes.is_empty() && len > 0 {
             return Err(SftpFailure::end_of_file());
         }
         Ok(SftpAnswer::Data(bytes))
     }
 
-    async fn list(&mut self, handle: &[u8]) -> SftpResult<SftpAnswer> {
-        let SftpHandle::Directory(dir, after) = self.handles.get(handle)? else {
+    async fn list(&mut self, handle: &SftpHandle) -> SftpResult<SftpAnswer> {
+        let OpenEntry::Directory(dir, after) = self.handles.get(handle)? else {
             return Err(unknown_handle());
         };
         let start = after.as_ref().ok_or_else(SftpFailure::end_of_file)?;
@@ -289,30 +281,34 @@ impl SftpSession<'_> {
 
     async fn read_link(&self, text: &[u8]) -> SftpResult<SftpAnswer> {
         let resolved = self.tree.resolve(text, FinalLink::Keep).await?;
-        if !resolved.require()?.is_link() {
+        if !resolved.require()?.is_symlink() {
             return Err(SftpFailure::malformed("not a symbolic link"));
         }
         let target = self.tree.read_link(&resolved.path).await?;
-        Ok(SftpAnswer::Names(vec![(target, SftpAttributes::default())]))
+        Ok(SftpAnswer::Names(vec![(target, FileAttributes::default())]))
     }
 
     async fn describe_path(&self, text: &[u8], final_link: FinalLink) -> SftpResult<SftpAnswer> {
         let resolved = self.tree.resolve(text, final_link).await?;
-        resolved.require().map(SftpAnswer::Attributes)
+        resolved.require().cloned().map(SftpAnswer::Attributes)
     }
 
-    async fn describe_handle(&mut self, handle: &[u8]) -> SftpResult<SftpAnswer> {
+    async fn describe_handle(&mut self, handle: &SftpHandle) -> SftpResult<SftpAnswer> {
         let found = match self.handles.get(handle)? {
-            SftpHandle::File { file, .. } => Some(file.describe().await.into()),
-            SftpHandle::Directory(path, _) => self.tree.find(path).await?,
+            OpenEntry::File { file, .. } => Some(wire::describe_open_file(file.describe().await)),
+            OpenEntry::Directory(path, _) => self.tree.find(path).await?,
         };
         found
             .map(SftpAnswer::Attributes)
             .ok_or_else(SftpFailure::not_found)
     }
 
-    async fn change_handle(&mut self, handle: &[u8], asked: SftpAttributes) -> SftpResult<()> {
-        let attributes = asked.to_write_attributes()?;
+    async fn change_handle(
+        &mut self,
+        handle: &SftpHandle,
+        asked: &FileAttributes,
+    ) -> SftpResult<()> {
+        let attributes = wire::to_write_attributes(asked)?;
         let file = self.handles.file(handle)?;
         if let Some(size) = asked.size {
             file.set_size(size).await.map_err(|error| match error {
@@ -323,15 +319,15 @@ impl SftpSession<'_> {
         Ok(file.set_attributes(attributes).await?)
     }
 
-    async fn change_path(&self, text: &[u8], asked: SftpAttributes) -> SftpResult<()> {
+    async fn change_path(&self, text: &[u8], asked: &FileAttributes) -> SftpResult<()> {
         let tree = &self.tree;
         let resolved = tree.resolve(text, FinalLink::Follow).await?;
         let found = resolved.require()?;
-        let attributes = asked.to_write_attributes()?;
-        if found.is_directory() && asked.size.is_some() {
+        let attributes = wire::to_write_attributes(asked)?;
+        if found.is_dir() && asked.size.is_some() {
             return Err(UploadError::IsDirectory.into());
         }
-        if !found.is_directory() {
+        if !found.is_dir() {
             let place = tree.locate(&resolved.path)?;
             let changing =
                 tree.uploads

@@ -1,7 +1,6 @@
 //! The entry for the fuzz target: the packets of an SFTP client.
 //!
-//! A session reads the fields of a request while it serves the request, and serving needs a whole node.
-//! This module therefore reads each packet in every layout that some request has.
+//! Serving a request needs a whole node, so this module checks the fields as a session would before it serves one.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -9,18 +8,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cellfs_volume::fs::by_path::CLIENT_MODE_BITS;
 use futures::executor::block_on;
+use russh_sftp::protocol::{FileAttributes, Packet, SftpString};
 use tokio::sync::Semaphore;
 
 use super::path::{PathStep, SftpPath, parse_steps};
 use super::{
-    HandleTable, PACKET_BYTES_MAX, SessionInput, SftpAnswer, SftpReader, SftpResult, read_packet,
-    request, wire,
+    HandleTable, PACKET_BYTES_MAX, SessionInput, SftpAnswer, SftpResult, read_packet, wire,
 };
 
 /// Checks a string as a path and as a handle.
 fn check_name(text: &[u8]) -> SftpResult<()> {
     let mut handles = HandleTable::new(Arc::new(Semaphore::new(1)));
-    assert!(handles.get(text).is_err());
+    assert!(handles.get(&text.into()).is_err());
 
     let (steps, _) = parse_steps(text)?;
     let mut names = Vec::new();
@@ -41,45 +40,39 @@ fn check_name(text: &[u8]) -> SftpResult<()> {
     Ok(())
 }
 
-fn check_attributes(mut packet: SftpReader) -> SftpResult<()> {
-    let attributes = packet.attributes()?;
-    let answer = wire::encode(1, Ok(SftpAnswer::Attributes(attributes)));
-    assert_eq!(SftpReader(answer.slice(9..)).attributes(), Ok(attributes));
-    wire::encode(1, Ok(SftpAnswer::Names(vec![(Vec::new(), attributes)])));
-    let mode = attributes.to_write_attributes()?.mode;
-    assert!(mode.is_none_or(|mode| mode & !CLIENT_MODE_BITS == 0));
+fn check_attributes(attributes: FileAttributes) -> SftpResult<()> {
+    let asked = wire::to_write_attributes(&attributes);
+    let names = SftpAnswer::Names(vec![(Vec::new(), attributes)]);
+    assert!(wire::encode(1, Ok(names)).is_ok());
+    assert!(asked?.mode.is_none_or(|mode| mode & !CLIENT_MODE_BITS == 0));
     Ok(())
 }
 
-/// What can follow the first string of a request.
-const LAYOUTS: [fn(SftpReader) -> SftpResult<()>; 5] = [
-    check_attributes,
-    |mut open| open.u32().and_then(|_| check_attributes(open)),
-    |mut read| read.u64().and_then(|_| read.u32()).map(drop),
-    |mut write| write.u64().and_then(|_| write.string()).map(drop),
-    |mut names| check_name(&names.string()?).and_then(|()| check_name(&names.string()?)),
-];
-
-fn check_packet(packet: Bytes) -> SftpResult<()> {
-    let mut packet = SftpReader(packet);
-    packet.byte()?;
-    let id = packet.u32()?;
-    let first = packet.string()?;
-    for layout in LAYOUTS {
-        let outcome = layout(SftpReader(packet.0.clone()));
-        let mut answer = SftpReader(wire::encode(id, outcome.map(|()| SftpAnswer::Done)));
-        assert!(answer.string().is_ok() && answer.0.is_empty());
+/// Checks one request of each layout, and returns whether the packet is such a request.
+fn check_packet(packet: Bytes) -> SftpResult<bool> {
+    match wire::decode_request(packet)? {
+        Packet::SetStat(change) => check_name(&change.path).and(check_attributes(change.attrs))?,
+        Packet::Open(open) => check_name(&open.filename).and(check_attributes(open.attrs))?,
+        Packet::Read(read) => check_name(read.handle.as_bytes())?,
+        Packet::Write(write) => check_name(write.handle.as_bytes())?,
+        Packet::Extended(extended) => {
+            let (from, to): (SftpString, SftpString) = wire::decode_fields(extended.data)?;
+            check_name(&from).and(check_name(&to))?;
+        }
+        _ => return Ok(false),
     }
-    check_name(&first)
+    Ok(true)
 }
 
-/// Checks the input of a session, and returns whether some packet starts with a valid path.
+/// Checks the input of a session, and returns whether it has a valid request.
 pub fn check(bytes: &[u8]) -> bool {
     let mut input: SessionInput = Box::pin(Cursor::new(bytes.to_vec()));
     let mut has_request = false;
     while let Ok(Some(packet)) = block_on(read_packet(&mut input)) {
         assert!(packet.len() <= PACKET_BYTES_MAX);
-        has_request |= check_packet(packet).is_ok();
+        let outcome = check_packet(packet);
+        has_request |= matches!(outcome, Ok(true));
+        assert!(wire::encode(1, outcome.map(|_| SftpAnswer::Done)).is_ok());
     }
     has_request
 }
@@ -93,14 +86,15 @@ fn encode_string(bytes: &[u8]) -> Vec<u8> {
 pub fn seeds() -> Vec<Vec<u8>> {
     let path = encode_string(b"/cell/a/../b/./c");
     let attributes = [15, 0, 5, 0, 0, 0o644, 1, 2].map(u32::to_be_bytes).concat();
+    // The types are those of SETSTAT, OPEN, READ, WRITE and EXTENDED.
     let requests = [
-        (request::SETSTAT, attributes.clone()),
-        (request::OPEN, [vec![0, 0, 0, 0x1a], attributes].concat()),
-        (request::READ, vec![1; 12]),
-        (request::WRITE, [vec![0; 8], encode_string(b"a")].concat()),
-        (request::EXTENDED, path.repeat(2)),
+        (9, attributes.clone()),
+        (3, [vec![0, 0, 0, 0x1a], attributes].concat()),
+        (5, vec![1; 12]),
+        (6, [vec![0; 8], encode_string(b"a")].concat()),
+        (200, path.repeat(2)),
     ];
-    let init = encode_string(&[request::INIT, 0, 0, 0, 3]);
+    let init = encode_string(&[1, 0, 0, 0, 3]);
     let mut sessions = Vec::new();
     for (kind, rest) in requests {
         let packet = [&[kind, 0, 0, 0, 1][..], &path, &rest].concat();

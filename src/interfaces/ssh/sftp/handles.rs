@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use cellfs_services::uploads::OpenFileHandle;
+use russh_sftp::protocol::SftpHandle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::path::SftpPath;
@@ -15,7 +16,7 @@ use super::wire::{SftpFailure, SftpResult};
 pub(super) const HANDLES_MAX: usize = 256;
 
 /// What a handle stands for.
-pub(super) enum SftpHandle {
+pub(super) enum OpenEntry {
     /// A file, with its place among the open files of all sessions.
     File {
         file: Box<OpenFileHandle>,
@@ -29,16 +30,14 @@ pub(super) fn unknown_handle() -> SftpFailure {
     SftpFailure::failed("the handle is not open for this")
 }
 
-fn parse_handle(handle: &[u8]) -> SftpResult<u32> {
-    handle
-        .try_into()
-        .map(u32::from_be_bytes)
-        .map_err(|_| unknown_handle())
+fn parse_handle(handle: &SftpHandle) -> SftpResult<u32> {
+    let bytes = handle.as_bytes().try_into();
+    bytes.map(u32::from_be_bytes).map_err(|_| unknown_handle())
 }
 
 /// The handles of a session.
 pub(super) struct HandleTable {
-    handles: HashMap<u32, SftpHandle>,
+    handles: HashMap<u32, OpenEntry>,
     last_number: u32,
     /// The open files of all sessions.
     slots: Arc<Semaphore>,
@@ -69,26 +68,26 @@ impl HandleTable {
         slot.map_err(|_| SftpFailure::failed("the node has too many open files"))
     }
 
-    pub(super) fn insert(&mut self, number: u32, handle: SftpHandle) {
+    pub(super) fn insert(&mut self, number: u32, handle: OpenEntry) {
         self.handles.insert(number, handle);
     }
 
-    pub(super) fn get(&mut self, handle: &[u8]) -> SftpResult<&mut SftpHandle> {
+    pub(super) fn get(&mut self, handle: &SftpHandle) -> SftpResult<&mut OpenEntry> {
         let found = self.handles.get_mut(&parse_handle(handle)?);
         found.ok_or_else(unknown_handle)
     }
 
-    pub(super) fn file(&mut self, handle: &[u8]) -> SftpResult<&mut OpenFileHandle> {
+    pub(super) fn file(&mut self, handle: &SftpHandle) -> SftpResult<&mut OpenFileHandle> {
         match self.get(handle)? {
-            SftpHandle::File { file, .. } => Ok(file),
-            SftpHandle::Directory(..) => Err(unknown_handle()),
+            OpenEntry::File { file, .. } => Ok(file),
+            OpenEntry::Directory(..) => Err(unknown_handle()),
         }
     }
 
-    pub(super) async fn close(&mut self, handle: &[u8]) -> SftpResult<()> {
+    pub(super) async fn close(&mut self, handle: &SftpHandle) -> SftpResult<()> {
         match self.handles.remove(&parse_handle(handle)?) {
-            Some(SftpHandle::File { file, _slot }) => Ok(file.close().await?),
-            Some(SftpHandle::Directory(..)) => Ok(()),
+            Some(OpenEntry::File { file, _slot }) => Ok(file.close().await?),
+            Some(OpenEntry::Directory(..)) => Ok(()),
             None => Err(unknown_handle()),
         }
     }

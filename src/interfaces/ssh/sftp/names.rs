@@ -1,9 +1,11 @@
 //! The requests of SFTP that make, remove and change names, with the errors that Linux gives for them.
 
+use russh_sftp::protocol::FileAttributes;
+
 use super::SftpSession;
 use super::path::{PathEnding, SftpPath};
 use super::tree::{FinalLink, ResolvedPath};
-use super::wire::{SftpAttributes, SftpFailure, SftpResult};
+use super::wire::{SftpFailure, SftpResult};
 
 /// What a rename does if the new name exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +34,7 @@ impl SftpSession<'_> {
     pub(super) async fn make_directory(
         &self,
         text: &[u8],
-        asked: &SftpAttributes,
+        asked: &FileAttributes,
     ) -> SftpResult<()> {
         let free = self.require_free(text).await?;
         self.tree.make_directory(&free.path, asked).await
@@ -48,7 +50,7 @@ impl SftpSession<'_> {
 
     pub(super) async fn remove_file(&self, text: &[u8]) -> SftpResult<()> {
         let resolved = self.tree.resolve(text, FinalLink::Name).await?;
-        if resolved.require()?.is_directory() {
+        if resolved.require()?.is_dir() {
             return Err(SftpFailure::failed("this is a directory"));
         }
         if resolved.ending != PathEnding::Name {
@@ -72,7 +74,7 @@ impl SftpSession<'_> {
     pub(super) async fn remove_directory(&self, text: &[u8]) -> SftpResult<()> {
         let resolved = self.tree.resolve(text, FinalLink::Name).await?;
         match resolved.ending {
-            _ if !resolved.require()?.is_directory() => Err(not_a_directory()),
+            _ if !resolved.require()?.is_dir() => Err(not_a_directory()),
             PathEnding::Dot => Err(SftpFailure::malformed("the path ends with a dot")),
             PathEnding::TwoDots => Err(not_empty()),
             _ if self.has_drafts(&resolved.path).await? => Err(not_empty()),
@@ -88,7 +90,7 @@ impl SftpSession<'_> {
     async fn check_target_free(&self, from: &[u8], to: &[u8]) -> SftpResult<()> {
         let source = self.tree.resolve(from, FinalLink::Keep).await?;
         let source = source.require()?;
-        let is_taken = if source.is_directory() || source.is_link() {
+        let is_taken = if source.is_dir() || source.is_symlink() {
             let target = self.tree.resolve(to, FinalLink::Follow).await;
             target.is_ok_and(|target| target.found.is_some())
         } else {
@@ -112,8 +114,7 @@ impl SftpSession<'_> {
         }
         let from = self.tree.resolve(from, FinalLink::Name).await?;
         let to = self.tree.resolve(to, FinalLink::Name).await?;
-        let replaces_link = from.found.is_some_and(|found| found.is_link())
-            && to.found.is_some_and(|found| found.is_link());
+        let replaces_link = from.is_link() && to.is_link();
         let overwrites = existing == ExistingTarget::Overwrite || replaces_link;
         let endings = [from.ending, to.ending];
         if endings.contains(&PathEnding::Dot) || endings.contains(&PathEnding::TwoDots) {
@@ -121,7 +122,7 @@ impl SftpSession<'_> {
                 "a path that ends with a dot cannot be renamed",
             ));
         }
-        let is_directory = from.require()?.is_directory();
+        let is_directory = from.require()?.is_dir();
         if !is_directory && endings.contains(&PathEnding::Slash) {
             return Err(not_a_directory());
         }
@@ -133,7 +134,7 @@ impl SftpSession<'_> {
                 "a directory cannot move into itself",
             ));
         }
-        match to.found.map(|found| found.is_directory()) {
+        match to.found.as_ref().map(FileAttributes::is_dir) {
             Some(false) if is_directory => return Err(not_a_directory()),
             Some(true) if !is_directory => {
                 return Err(SftpFailure::failed("the new name is a directory"));

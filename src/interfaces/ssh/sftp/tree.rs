@@ -20,9 +20,10 @@ use cellfs_services::files::{
 };
 use cellfs_services::uploads::{OpenFileFacts, UploadClient, UploadPlace, UploadService};
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
+use russh_sftp::protocol::FileAttributes;
 
 use super::path::{PathEnding, PathStep, SftpPath, parse_steps};
-use super::wire::{SftpAttributes, SftpFailure, SftpResult};
+use super::wire::{self, SftpFailure, SftpResult};
 
 /// What to do with a symbolic link at the end of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,20 +45,24 @@ const PAGE_ENTRIES: usize = 200;
 pub(super) const UMASK: u32 = 0o022;
 
 /// Entries of a directory, sorted by name.
-pub(super) type SftpPage = Vec<(Vec<u8>, SftpAttributes)>;
+pub(super) type SftpPage = Vec<(Vec<u8>, FileAttributes)>;
 
 /// Where the text of a path leads.
 #[derive(Debug)]
 pub(super) struct ResolvedPath {
     /// The path without links. Its directory exists.
     pub(super) path: SftpPath,
-    pub(super) found: Option<SftpAttributes>,
+    pub(super) found: Option<FileAttributes>,
     pub(super) ending: PathEnding,
 }
 
 impl ResolvedPath {
-    pub(super) fn require(&self) -> SftpResult<SftpAttributes> {
-        self.found.ok_or_else(SftpFailure::not_found)
+    pub(super) fn require(&self) -> SftpResult<&FileAttributes> {
+        self.found.as_ref().ok_or_else(SftpFailure::not_found)
+    }
+
+    pub(super) fn is_link(&self) -> bool {
+        self.found.as_ref().is_some_and(FileAttributes::is_symlink)
     }
 }
 
@@ -82,9 +87,9 @@ impl SftpTree<'_> {
     }
 
     /// Describes a directory that only leads to the client's files.
-    fn describe_passage(&self) -> SftpResult<SftpAttributes> {
+    fn describe_passage(&self) -> SftpResult<FileAttributes> {
         let mode = libc::S_IFDIR | 0o755;
-        Ok(SftpAttributes::new(mode, 0, self.token_time()?))
+        Ok(wire::build_attributes(mode, 0, self.token_time()?))
     }
 
     fn begin_call(&self, path: &SftpPath) -> SftpResult<(FilesCall, VolumePath)> {
@@ -122,7 +127,7 @@ impl SftpTree<'_> {
     }
 
     /// Returns what the client sees at a path that has no links.
-    pub(super) async fn find(&self, path: &SftpPath) -> SftpResult<Option<SftpAttributes>> {
+    pub(super) async fn find(&self, path: &SftpPath) -> SftpResult<Option<FileAttributes>> {
         // A draft that another connection publishes in between must be in one of the two answers.
         let draft = match self.locate(path) {
             Ok(place) => self.uploads.describe_draft(&self.client, &place).await,
@@ -130,14 +135,14 @@ impl SftpTree<'_> {
         };
         // This checks the client's rights too.
         let published = self.find_published(path).await?;
-        Ok(draft?.map(SftpAttributes::from).or(published))
+        Ok(draft?.map(wire::describe_open_file).or(published))
     }
 
     /// Like [`Self::find`], without the drafts of the client's token.
     pub(super) async fn find_published(
         &self,
         path: &SftpPath,
-    ) -> SftpResult<Option<SftpAttributes>> {
+    ) -> SftpResult<Option<FileAttributes>> {
         if path.0.is_empty() || self.find_way_down(path)?.is_some() {
             return Ok(Some(self.describe_passage()?));
         }
@@ -151,7 +156,7 @@ impl SftpTree<'_> {
                 if is_volume && status.modified_ns == 0 {
                     status.description.modified = self.token_time()?;
                 }
-                Ok(Some(SftpAttributes::of(&status.description, status.mode)))
+                Ok(Some(wire::describe_entry(&status.description, status.mode)))
             }
             Err(FilesError::Path(PathRefusal::NotFound(_)) | FilesError::NoVolume(_)) => Ok(None),
             Err(error) => Err(error.into()),
@@ -184,7 +189,7 @@ impl SftpTree<'_> {
                 FinalLink::Create => ending == PathEnding::Name,
                 FinalLink::Name => false,
             };
-            if found.is_link() && (follows_last || !is_last) {
+            if found.is_symlink() && (follows_last || !is_last) {
                 links += 1;
                 if links > LINKS_MAX {
                     return Err(SftpFailure::missing("too many symbolic links"));
@@ -207,7 +212,7 @@ impl SftpTree<'_> {
 
             let is_lookup = matches!(final_link, FinalLink::Follow | FinalLink::Keep);
             let needs_directory = !is_last || ending != PathEnding::Name && is_lookup;
-            if needs_directory && !found.is_directory() {
+            if needs_directory && !found.is_dir() {
                 return Err(SftpFailure::missing("not a directory"));
             }
             match (missing.len(), steps.pop()) {
@@ -228,7 +233,7 @@ impl SftpTree<'_> {
     }
 
     /// Returns the longest start of a path that exists, and what is there.
-    async fn find_deepest(&self, path: &SftpPath) -> SftpResult<(SftpPath, SftpAttributes)> {
+    async fn find_deepest(&self, path: &SftpPath) -> SftpResult<(SftpPath, FileAttributes)> {
         let mut present = path.clone();
         loop {
             if let Some(found) = self.find(&present).await? {
@@ -283,7 +288,7 @@ impl SftpTree<'_> {
         for (name, facts) in drafts {
             let name = name.as_bytes();
             if name > after && last.as_deref().is_none_or(|last| name <= last) {
-                entries.insert(name.to_vec(), facts.into());
+                entries.insert(name.to_vec(), wire::describe_open_file(facts));
             }
         }
         Ok(entries.into_iter().take(PAGE_ENTRIES).collect())
@@ -310,7 +315,7 @@ impl SftpTree<'_> {
                 .map(|entry| {
                     (
                         entry.name.as_bytes().to_vec(),
-                        SftpAttributes::of(&entry.description, entry.mode),
+                        wire::describe_entry(&entry.description, entry.mode),
                     )
                 })
                 .collect());
@@ -360,7 +365,7 @@ impl SftpTree<'_> {
     pub(super) async fn make_directory(
         &self,
         path: &SftpPath,
-        asked: &SftpAttributes,
+        asked: &FileAttributes,
     ) -> SftpResult<()> {
         if path.0.len() == 1 {
             // The service creates a volume for this change, which can have no attributes.
@@ -369,7 +374,7 @@ impl SftpTree<'_> {
                 .await;
         }
         let edit = PathEdit::MakeDirectory(WriteAttributes {
-            mode: asked.mode.map(|mode| mode & 0o777 & !UMASK),
+            mode: asked.permissions.map(|mode| mode & 0o777 & !UMASK),
             ..WriteAttributes::default()
         });
         // Programs use a new directory as a lock.
