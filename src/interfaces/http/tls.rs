@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cellfs_base::certificate::{CertificateState, parse_validity};
+use cellfs_base::certificate::{CertificateState, CertificateValidity};
 use cellfs_base::config::TlsFiles;
 use cellfs_base::jobs::{self, Jobs};
 use cellfs_base::sync::lock;
@@ -112,7 +112,7 @@ impl PortCertificate {
         let served = lock(&self.served).clone();
         *lock(health) = CertificateState {
             path: self.files.cert.clone(),
-            validity: served.cert.first().and_then(|der| parse_validity(der)),
+            validity: parse_validity(&served.cert),
             reload_failure,
         };
     }
@@ -124,11 +124,19 @@ impl ResolvesServerCert for PortCertificate {
     }
 }
 
+/// Returns the period in which the first certificate of a chain is valid.
+fn parse_validity(chain: &[CertificateDer<'_>]) -> Option<CertificateValidity> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
+    Some(CertificateValidity {
+        first: certificate.validity().not_before.timestamp(),
+        last: certificate.validity().not_after.timestamp(),
+    })
+}
+
 /// Returns whether a self-signed certificate is readable, and is not due for its renewal.
 fn is_current(cert: &Path) -> bool {
     let chain = read_pem(cert, "certificate", parse_chain).unwrap_or_default();
-    let validity = chain.first().and_then(|der| parse_validity(der));
-    validity.is_some_and(self_signed::is_current)
+    parse_validity(&chain).is_some_and(self_signed::is_current)
 }
 
 fn has_current_pair(files: &TlsFiles) -> bool {
@@ -191,5 +199,28 @@ pub(super) fn parse_chain(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, p
         Err(pem::Error::NoItemsFound)
     } else {
         Ok(chain)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    #[test]
+    fn validity_is_read_in_both_time_formats() {
+        let mut params = CertificateParams::default();
+        params.not_before = date_time_ymd(1970, 1, 2);
+        params.not_after = date_time_ymd(9999, 12, 31);
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let der = certificate.der();
+        let parse = |len: usize| parse_validity(&[der[..len].into()]);
+        let expected = CertificateValidity {
+            first: 86_400,
+            last: 253_402_214_400,
+        };
+        assert_eq!(parse(der.len()), Some(expected));
+        assert!((0..der.len()).all(|len| parse(len).is_none()));
     }
 }
