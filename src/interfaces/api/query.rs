@@ -1,21 +1,20 @@
 //! Decodes query parameters and path segments. Values are bytes, because file names are.
 
 use super::error::{ApiError, ApiResult};
-use crate::http::decode_escapes;
+use crate::http::{decode_escapes, decode_pairs};
 
 /// The parameters of a request. Each is known to the route and appears once.
 #[derive(Debug, Default)]
 pub(super) struct QueryParameters(Vec<(&'static str, Vec<u8>)>);
 
 impl QueryParameters {
-    /// Parses a query in the encoding of HTML forms, where `+` is a space.
+    /// Parses a query, whose escapes must be well-formed.
     ///
     /// An unknown name is an error, so that a misspelled `consistency` cannot weaken a write.
     pub(super) fn parse(query: &str, known: &[&'static str]) -> ApiResult<Self> {
+        decode(query)?;
         let mut parsed = Self::default();
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = decode(name)?;
+        for (name, value) in decode_pairs(query.as_bytes()) {
             let Some(name) = known.iter().find(|known| known.as_bytes() == name) else {
                 let name = String::from_utf8_lossy(&name);
                 let hint = match known {
@@ -29,7 +28,7 @@ impl QueryParameters {
                 let error = format!("the parameter {name} appears twice");
                 return Err(ApiError::bad_request(error, "give each parameter once"));
             }
-            parsed.0.push((name, decode(&value.replace('+', " "))?));
+            parsed.0.push((name, value));
         }
         Ok(parsed)
     }

@@ -49,8 +49,8 @@ pub use content::{QUEUED_BUFFERS, STALL_TIMEOUT, drain_body, next_buffer, stream
 pub use range::{RequestedRange, parse_conditions, parse_tags, requested_range};
 pub use reply::ResponseBody;
 pub use reply::{
-    BASIC_CHALLENGE, HttpCredentials, build_response, decode_escapes, insert_header, json,
-    parse_credentials, request_token, set_header, stream, text, unauthorized, with_allow,
+    BASIC_CHALLENGE, HttpCredentials, build_response, decode_escapes, decode_pairs, insert_header,
+    json, parse_credentials, request_token, set_header, stream, text, unauthorized, with_allow,
 };
 pub use revocation::send_while;
 pub use self_signed::certificate_fingerprint;
@@ -333,7 +333,7 @@ fn reject_unless_get(request: &Request<Incoming>) -> Option<Response<ResponseBod
     (!get).then(|| with_allow(text(StatusCode::METHOD_NOT_ALLOWED, why), "GET, HEAD"))
 }
 
-/// Answers in JSON for the API, and in text for git and the status, as the first release did.
+/// Answers in JSON for the API, and in text for git and the status.
 fn refuse_plain_http(path: &str, tls_is_on: bool) -> Response<ResponseBody> {
     let advice = plain_http_refusal(tls_is_on);
     if !path.starts_with("/v1/") || path == "/v1/status" {

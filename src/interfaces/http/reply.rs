@@ -1,4 +1,4 @@
-//! Builds HTTP responses, and parses credentials and percent escapes.
+//! Builds HTTP responses, and parses credentials, queries and percent escapes.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -155,6 +155,21 @@ pub fn decode_escapes(text: &str) -> Option<Vec<u8>> {
     let mut escapes = text.split('%').skip(1);
     let is_valid = escapes.all(|rest| rest.as_bytes().first_chunk().is_some_and(is_hex));
     is_valid.then(|| percent_encoding::percent_decode_str(text).collect())
+}
+
+/// Splits a query or a form into names and values, in which `+` is a space. Both are bytes, because the name of a file
+/// need not be UTF-8. A malformed escape stays as it is; [`decode_escapes`] detects one.
+pub fn decode_pairs(encoded: &[u8]) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+    let decode = |part: Option<&[u8]>| {
+        let bytes = part.unwrap_or_default().iter();
+        let spaced = Vec::from_iter(bytes.map(|byte| if *byte == b'+' { b' ' } else { *byte }));
+        percent_encoding::percent_decode(&spaced).collect()
+    };
+    let pairs = encoded.split(|byte| *byte == b'&');
+    pairs.filter(|pair| !pair.is_empty()).map(move |pair| {
+        let mut parts = pair.splitn(2, |byte| *byte == b'=');
+        (decode(parts.next()), decode(parts.next()))
+    })
 }
 
 #[cfg(test)]

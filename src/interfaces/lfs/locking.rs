@@ -19,7 +19,7 @@ use super::wire::{
 };
 use super::{LOCKS_LISTED_MAX, LfsRefusal};
 use crate::git::MissingVolume;
-use crate::http::decode_escapes;
+use crate::http::{decode_escapes, decode_pairs};
 
 /// Number of locks per page if the request sets no limit.
 const DEFAULT_PAGE_SIZE: usize = 100;
@@ -232,21 +232,18 @@ fn cursor(text: Option<&str>) -> Result<u64, LfsErrorResponse> {
 }
 
 fn parse_filter(query: &str) -> Result<LfsLockFilter, LfsErrorResponse> {
+    decode_escapes(query).ok_or_else(|| unprocessable("invalid query"))?;
     let mut out = LfsLockFilter::default();
-    for pair in query.split('&').filter(|p| !p.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let value = decode_escapes(&value.replace('+', " "));
-        let value = value.and_then(|bytes| String::from_utf8(bytes).ok());
-        let value = value.ok_or_else(|| unprocessable("invalid query"))?;
-        if value.is_empty() {
-            continue;
-        }
-        match name {
-            "path" => out.path = Some(value),
+    for (name, value) in decode_pairs(query.as_bytes()).filter(|(_, value)| !value.is_empty()) {
+        let value = String::from_utf8(value).map_err(|_| unprocessable("invalid query"))?;
+        match &*name {
+            b"path" => out.path = Some(value),
             // Ids start at 1, so an unparsable id matches no lock.
-            "id" => out.id = Some(value.parse().unwrap_or(0)),
-            "cursor" => out.from = cursor(Some(&value))?,
-            "limit" => out.limit = Some(value.parse().map_err(|_| unprocessable("invalid limit"))?),
+            b"id" => out.id = Some(value.parse().unwrap_or(0)),
+            b"cursor" => out.from = cursor(Some(&value))?,
+            b"limit" => {
+                out.limit = Some(value.parse().map_err(|_| unprocessable("invalid limit"))?)
+            }
             _ => {}
         }
     }

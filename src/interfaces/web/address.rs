@@ -5,7 +5,9 @@
 use std::fmt;
 
 use maud::{Output, ToHtml};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+
+use crate::http::decode_pairs;
 
 /// The bytes that are escaped in a parameter or a path.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -64,18 +66,7 @@ pub(super) struct FormFields(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl FormFields {
     pub(super) fn parse(encoded: &[u8]) -> Self {
-        let decode = |part: Option<&[u8]>| {
-            let bytes = part.unwrap_or_default().iter();
-            let spaced: Vec<u8> = bytes
-                .map(|byte| if *byte == b'+' { b' ' } else { *byte })
-                .collect();
-            percent_decode(&spaced).collect()
-        };
-        let pairs = encoded.split(|byte| *byte == b'&').map(|pair| {
-            let mut parts = pair.splitn(2, |byte| *byte == b'=');
-            (decode(parts.next()), decode(parts.next()))
-        });
-        Self(pairs.take(FIELDS_MAX).collect())
+        Self(decode_pairs(encoded).take(FIELDS_MAX).collect())
     }
 
     pub(super) fn extend(&mut self, more: Self) {
