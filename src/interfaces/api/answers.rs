@@ -64,18 +64,15 @@ pub(super) fn set_replicas(response: &mut Response<ResponseBody>, report: &Repli
     set_header(response, REPLICAS_HEADER, replicas);
 }
 
-/// Adds a duration to the header `Server-Timing`, unless the header has it.
+/// Adds a duration to the header `Server-Timing`.
 pub(super) fn add_timing(response: &mut Response<ResponseBody>, name: &str, time: Duration) {
     let earlier = response.headers().get(TIMING_HEADER);
     let earlier = earlier.and_then(|value| value.to_str().ok());
-    // An old leader has timed the request itself.
-    if !earlier.is_some_and(|text| text.contains(name)) {
-        let earlier = earlier.map(|text| format!("{text}, ")).unwrap_or_default();
-        let millis = time.as_millis();
-        let hundredths = time.subsec_micros() % 1000 / 10;
-        let value = format_args!("{earlier}{name};dur={millis}.{hundredths:02}");
-        set_header(response, TIMING_HEADER, value);
-    }
+    let earlier = earlier.map(|text| format!("{text}, ")).unwrap_or_default();
+    let millis = time.as_millis();
+    let hundredths = time.subsec_micros() % 1000 / 10;
+    let value = format_args!("{earlier}{name};dur={millis}.{hundredths:02}");
+    set_header(response, TIMING_HEADER, value);
 }
 
 impl ApiGateway {

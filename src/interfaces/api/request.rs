@@ -54,7 +54,7 @@ impl ApiRequest {
     }
 
     pub(super) fn credentials(&self) -> ClientCredentials {
-        // A request that another member has passed on comes with that member's word.
+        // A request that the web page has passed on comes with the credentials of its session.
         let forwarded = self.head.extensions.get().cloned();
         let token = || request_token(&self.head.headers).map(ClientCredentials::Token);
         forwarded

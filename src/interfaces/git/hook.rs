@@ -56,7 +56,6 @@ pub(super) struct HookRequest {
     pub(super) options: Vec<String>,
     pub(super) updates: Vec<HookRefUpdate>,
     /// The name of the quarantine directory within `objects/`.
-    #[serde(default)]
     pub(super) quarantine: Option<String>,
 }
 
@@ -68,7 +67,6 @@ pub(super) struct HookReply {
     /// The rejection reason per update, or null if accepted.
     pub(super) verdicts: Vec<Option<String>>,
     /// Lines for the pushing user.
-    #[serde(default)]
     pub(super) warnings: Vec<String>,
 }
 
