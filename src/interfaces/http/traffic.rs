@@ -36,3 +36,56 @@ pub(super) fn counted<S: AsyncRead + AsyncWrite>(stream: S) -> impl AsyncRead + 
 fn count(total: &AtomicU64, bytes: &[u8]) {
     total.fetch_add(bytes.len() as u64, Ordering::Relaxed);
 }
+
+#[cfg(test)]
+mod tests {
+    use axum::body::Body;
+    use axum::extract::Request;
+    use axum::response::Response;
+    use axum::routing::any;
+    use axum::{Extension, Router, ServiceExt};
+
+    async fn call<S: ServiceExt<Request, Response = Response>>(
+        mut router: S,
+        request: Request,
+    ) -> Response {
+        router.call(request).await.ok().unwrap()
+    }
+
+    fn answer() -> Response {
+        let mut response = Response::new(Body::empty());
+        response.headers_mut().insert("content-length", 4096.into());
+        response
+    }
+
+    /// Runs `ROUTED` requests through axum, and `DIRECT` ones past it.
+    #[tokio::test]
+    async fn axum_routes_a_file() {
+        let count = |name| std::env::var(name).map_or(1, |text| text.parse().unwrap());
+        let mut router = Router::new();
+        for pattern in [
+            "/",
+            "/-/{*rest}",
+            "/v1/files/{*rest}",
+            "/v1/{*rest}",
+            "/{repository}/info/refs",
+        ] {
+            router = router.route(pattern, any(async |_: Extension<u64>, _: Request| answer()));
+        }
+        let router = router.with_state(());
+        let build = || {
+            Request::get("/v1/files/cell/small")
+                .body(Body::empty())
+                .unwrap()
+        };
+        for _ in 0..count("ROUTED") {
+            let mut request = build();
+            request.extensions_mut().insert(7_u64);
+            assert_eq!(call(router.clone(), request).await.status(), 200);
+        }
+        for _ in 0..count("DIRECT") {
+            drop(build());
+            assert_eq!(answer().status(), 200);
+        }
+    }
+}
