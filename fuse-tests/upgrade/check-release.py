@@ -7,21 +7,31 @@ import os
 import sys
 from pathlib import Path
 
-from stored import archive, features, files, interfaces, nodes, roles
+from stored import archive, features, files, interfaces, named, nodes, roles
 
 
 def check_cells(release: str) -> None:
     os.chdir("files")
     files.check()
+    # Earlier releases list spellings that are gone.
+    is_newest = release == archive.find_newest()
 
     # The first release had none of the further features.
     if release != "first":
         os.chdir("../features")
         notes = json.loads(Path("features.json").read_text())
-        nodes.expect("every command and flag is accepted", interfaces.find_refused(notes["commands"]), [])
-        features.check(notes)
+        if is_newest:
+            nodes.expect("every command and flag is accepted", interfaces.find_refused(notes["commands"]), [])
+        features.check(notes, is_newest)
         if "0.3" in notes:
-            roles.check(notes["0.3"])
+            roles.check(notes["0.3"], is_newest)
+
+    if os.path.exists("../named"):
+        os.chdir("../named")
+        named.check(json.loads(Path("named.json").read_text()))
+
+    damage = [path.read_text() for path in Path("..").glob("*/s*/damaged")]
+    nodes.expect("no node takes a file of the release for damaged", damage, [])
 
 
 def main() -> None:

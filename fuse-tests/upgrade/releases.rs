@@ -54,6 +54,14 @@ fn the_state_of_release_0_3_0_is_whole() {
     check_release("0.3.0");
 }
 
+#[needs::fuse]
+#[needs::namespaces]
+#[needs::programs("python3", "zstd", "sftp")]
+#[test]
+fn the_state_of_release_0_4_0_is_whole() {
+    check_release("0.4.0");
+}
+
 #[test]
 fn every_stored_release_has_a_test() {
     let source = include_str!("releases.rs");

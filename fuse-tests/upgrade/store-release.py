@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Stores the state of a new release in states/VERSION.tar.zst, beside this script.
 
-The program builds three small cells of throwaway nodes on a loopback of their own. The archive holds their state
+The program builds four small cells of throwaway nodes on a loopback of their own. The archive holds their state
 directories, what they showed, and the program's commands, flags and fields. Needs root, FUSE, git, zstd, setfacl and
 OpenSSH's client.
 """
@@ -14,11 +14,11 @@ import sys
 from contextlib import chdir
 from pathlib import Path
 
-from stored import archive, features, files, interfaces, nodes, roles
+from stored import archive, features, files, interfaces, named, nodes, roles
 
 NOTES = [
     "files/manifest", "files/refs", "files/log.json", "files/conflicts.json", "files/id", "files/version",
-    "features/features.json", "features/sftp-key", "features/known-hosts", "features/admin/adopted",
+    "features/features.json", "features/sftp-key", "features/known-hosts", "features/admin/adopted", "named/named.json",
 ]
 
 
@@ -44,12 +44,16 @@ def main() -> None:
         notes["0.3"] = roles.record()
         notes["commands"] = list(interfaces.list_commands([]))
         Path("features.json").write_text(json.dumps(notes, indent=0) + "\n")
+    os.mkdir("named")
+    with chdir("named"):
+        Path("named.json").write_text(json.dumps(named.record(), indent=0) + "\n")
 
+    states = [key.parent for key in sorted(Path().glob("*/s*/node.key"))] + [Path("named", named.STATE_OF_ANN)]
     # A reserve is noise, and only its length matters.
-    for reserve in Path().glob("*/s*/reserve"):
-        reserve.write_bytes(bytes(reserve.stat().st_size))
-    states = [str(key.parent) for key in sorted(Path().glob("*/s*/node.key"))]
-    archive.pack(release, NOTES + states)
+    for reserve in (state / "reserve" for state in states):
+        if reserve.exists():
+            reserve.write_bytes(bytes(reserve.stat().st_size))
+    archive.pack(release, NOTES + [str(state) for state in states])
     print(f"Stored {archive.path_of(release)}. Add a test for it to fuse-tests/upgrade/releases.rs.")
 
 

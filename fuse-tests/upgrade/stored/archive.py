@@ -35,11 +35,17 @@ def path_of(release: str) -> Path:
     return DIRECTORY / (release + SUFFIX)
 
 
+def find_newest() -> str:
+    names = [path.name.removesuffix(SUFFIX) for path in DIRECTORY.glob(f"[0-9]*{SUFFIX}")]
+    return max(names, key=lambda name: [int(part) for part in name.split(".")])
+
+
 def pack(release: str, members: list[str]) -> None:
     """Archives these paths of the working directory, without logs and sockets."""
     with zstd_command() as zstd, tempfile.NamedTemporaryFile() as tar:
         options = ["--format=posix", "--pax-option=delete=atime,delete=ctime", "--numeric-owner", "--sort=name"]
-        excluded = ["--anchored", "--no-wildcards-match-slash", "--exclude=*/s*/log", "--warning=no-file-ignored"]
+        logs = ["--exclude=*/s*/log", "--exclude=*/lib/cellfs-cells/*/log"]
+        excluded = ["--anchored", "--no-wildcards-match-slash", *logs, "--warning=no-file-ignored"]
         subprocess.run(["tar", *options, *excluded, "-cf", tar.name, *members], check=True)
         packed = subprocess.run([*zstd.split(), "-19", "--stdout", tar.name], check=True, capture_output=True)
     path_of(release).write_bytes(packed.stdout)

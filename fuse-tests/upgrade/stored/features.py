@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from .archive import squares
-from .interfaces import list_command_fields, list_fields
+from .interfaces import list_command_fields, list_fields, select_required
 from .nodes import CENTURY, Node, expect, run, wait_for, wait_for_file
 
 A = Node("a", 43911)
@@ -23,9 +23,9 @@ C = Node("c", 43913)
 NODES = [A, B, C]
 OBJECT = b"an object" * 1000
 JSON_COMMANDS = [
-    "status", "status --check", "version", "members", "token list", "volume list", "mirror list", "log", "log a/text",
-    "conflicts", "merges", "where a/large", "why a/large", "retention", "purge", "tags", "replicas", "layout",
-    "slot a/large", "sync", "locate a/text", "kv list", "object list", "ignore", "gc", "scrub", "doctor",
+    "status", "status --check", "version", "node list", "token list", "volume list", "mirror list", "log", "log a/text",
+    "conflicts", "volume merges", "volume retention", "volume purge", "node tags", "copies", "copies layout", "sync",
+    "info a/text", "gossip kv list", "object list", "volume ignore", "node gc", "node scrub", "doctor",
     "status --jobs", "info a/large", "deleted", "order", "ssh keys", "ssh fingerprint", "node rate",
     "volume quota --volume limited", "web --print",
 ]
@@ -48,7 +48,7 @@ def list_offered(token: str) -> set[str]:
 
 def describe_0_1() -> dict[str, Any]:
     files = ["a/text", "a/large", "b/large", "c/large", "c/keys/one", "a/app/node_modules/x"]
-    layout = A.ask("layout")
+    layout = A.ask("copies", "layout")
     zones = sorted([node["name"], node["zone"] or ""] for node in layout["nodes"])
     volumes = A.ask("volume", "list")["volumes"]
     return {
@@ -56,13 +56,13 @@ def describe_0_1() -> dict[str, Any]:
         "local only": os.path.exists("b/app/node_modules"),
         "purged": os.path.exists("a/secret"),
         "tokens": sorted([token["name"], token["rights"], token["path"]] for token in A.ask("token", "list")["tokens"]),
-        "policy": A.ask("retention")["policy"],
+        "policy": A.ask("volume", "retention")["policy"],
         "copies": [layout["number"], layout["heal_after"], zones],
         "objects": sorted(item["id"] for item in A.ask("object", "list")["objects"]),
         "volumes": sorted([item["name"], item["default_branch"], json.dumps(item.get("nodes"))] for item in volumes),
         "mirrors": [[item["volume"], item["url"], item["push"]] for item in A.ask("mirror", "list")["mirrors"]],
-        "entry": A.run("kv", "get", "region"),
-        "members": sorted(member["name"] for member in A.ask("members")["members"]),
+        "entry": A.run("gossip", "kv", "get", "region"),
+        "members": sorted(member["name"] for member in A.ask("node", "list")["members"]),
     }
 
 
@@ -77,6 +77,11 @@ def describe_0_2() -> dict[str, Any]:
     }
 
 
+def set_retention(period: str, days: int) -> None:
+    policy = ["--keep-within", period, "--keep-daily", str(days), "--keep-monthly", "0"]
+    A.run("volume", "retention", *policy, "--history", "--yes")
+
+
 def record_history() -> None:
     for version in range(4):
         Path("a/text").write_text(f"version {version}\n")
@@ -87,31 +92,31 @@ def record_history() -> None:
     os.makedirs("a/app/node_modules")
     Path("a/app/node_modules/x").write_text("local\n")
     A.sync()
-    A.run("purge", "a/secret", "--yes")
+    A.run("volume", "purge", "a/secret", "--yes")
 
-    A.run("retention", "--keep-within", "1s", "--history")
+    set_retention("1s", days=0)
     time.sleep(3)  # The versions must outlive the period.
     for node in NODES:
-        node.run("gc")
-    A.run("retention", "--keep-within", CENTURY, "--keep-daily", "7", "--history")
+        node.run("node", "gc")
+    set_retention(CENTURY, days=7)
 
 
 def record_0_1(notes: dict[str, Any]) -> None:
     notes["token"] = A.run("token", "create", "all", "--rights", "admin", "--all-volumes")
     notes["docs"] = B.run("token", "create", "docs", "--path", "/keys")
     notes["revoked"] = A.run("token", "create", "gone")
-    A.run("token", "revoke", "gone")
+    A.run("token", "remove", "gone")
     record_history()
 
-    A.run("replicas", "2", "--heal-after", "10min")
-    A.run("layout", "--node", "b", "--zone", "paris")
-    A.run("tags", "--set", "archive")
+    A.run("copies", "2", "--heal-after", "10min")
+    A.run("copies", "layout", "--node", "b", "--zone", "paris")
+    A.run("node", "tags", "--set", "archive")
     A.run("volume", "create", "media", "--nodes", "tag:archive")
     A.run("volume", "create", "notes")
     A.run("mirror", "add", "http://127.0.0.1:9/notes.git", "--push", "--volume", "notes")
-    A.run("kv", "set", "region", "eu")
-    notes["object"] = A.run("add", "-", "--on", "2", stdin=OBJECT)
-    A.run("object", "rm", A.run("add", "-", stdin=b"a deleted object"))
+    A.run("gossip", "kv", "set", "region", "eu")
+    notes["object"] = A.run("object", "add", "-", "--level", "2", stdin=OBJECT)
+    A.run("object", "remove", A.run("object", "add", "-", stdin=b"a deleted object"))
 
 
 def record_0_2(notes: dict[str, Any]) -> None:
@@ -142,7 +147,8 @@ def record() -> dict[str, Any]:
     notes: dict[str, Any] = {}
     record_0_1(notes)
     record_0_2(notes)
-    notes["cursor"] = json.loads(A.run("watch", "--since", "start", "--once", "--json").splitlines()[-1])["cursor"]
+    events = A.run("volume", "watch", "--since", "start", "--once", "--json")
+    notes["cursor"] = json.loads(events.splitlines()[-1])["cursor"]
     notes["etag"] = B.http("/v1/files/cell/keys/one?consistency=all&timeout=60s", notes["token"], b"value").headers["etag"]
 
     time.sleep(10)  # The notes must not list fields that only a busy node shows.
@@ -162,7 +168,7 @@ def check_0_1(notes: dict[str, Any]) -> None:
     expect("a token keeps its path", C.http("/v1/files/cell/text", notes["docs"]).status, 403)
     expect("a revoked token stays revoked", C.http("/v1/files/cell/text", notes["revoked"]).status, 401)
     expect("an object is read by its id", C.http(f"/v1/objects/{notes['object']}", notes["token"]).body, OBJECT)
-    events = A.run("watch", "--since", notes["cursor"], "--once", "--json")
+    events = A.run("volume", "watch", "--since", notes["cursor"], "--once", "--json")
     expect("a stored cursor continues", "keys/one" in events, True)
 
     Path("b/new").write_text("new\n")
@@ -189,13 +195,15 @@ def check_secret(notes: dict[str, Any]) -> None:
     newcomer.stop()
 
 
-def check(notes: dict[str, Any]) -> None:
+def check(notes: dict[str, Any], is_newest: bool) -> None:
     for node in NODES:
         node.start()
     check_0_1(notes)
     if "stored 0.2" in notes:
         check_0_2(notes)
-    wait_for("no field, route or metric is gone", lambda: set(notes["offered"]) - list_offered(notes["token"]), set())
+    if is_newest:
+        required = select_required(notes["offered"])
+        wait_for("no field, route or metric is gone", lambda: required - list_offered(notes["token"]), set())
     # This comes last, because `cellfs sync` would wait for the stopped newcomer.
     if "stored 0.2" in notes:
         check_secret(notes)

@@ -4,13 +4,12 @@ import hashlib
 import json
 import os
 import random
-import signal
 import stat
 from pathlib import Path
 from typing import Any
 
 from .archive import squares
-from .nodes import Node, attempt, expect, run, wait_for, wait_for_file
+from .nodes import Node, expect, run, wait_for, wait_for_file
 
 A = Node("a", 43901)
 B = Node("b", 43902)
@@ -39,11 +38,21 @@ def describe_folder(node: Node) -> set[str]:
 
 
 def url(node: Node, *flags: str) -> str:
-    return node.run("url", *flags).splitlines()[-1]
+    return node.run("volume", "url", *flags).splitlines()[-1]
 
 
 def list_refs() -> list[str]:
     return [line for line in run("git", "ls-remote", url(A)).splitlines() if "HEAD" not in line]
+
+
+def clone_at(node: Node, directory: str, commit: str) -> None:
+    """Makes the clone that a user has kept since `commit` was the tip of the default branch."""
+    run("git", "clone", url(node), directory)
+    run("git", "-C", directory, "reset", "--hard", commit)
+
+
+def fast_forward(directory: str, node: Node) -> None:
+    run("git", "-C", directory, "pull", "--ff-only", url(node), "main")
 
 
 def replace_in(path: str, old: str, new: str) -> None:
@@ -132,9 +141,9 @@ def record() -> None:
     push_file("clone", "pushed", "origin", "HEAD:main", "HEAD:refs/heads/side", "v1")
     run("git", "init", "-b", "main", "other")
     push_file("other", "f", url(A, "--write").replace("/cell.git", "/other.git"), "main")
-    Path("id").write_text(A.run("add", "-", stdin=OBJECT) + "\n")
-    A.run("tags", "--set", "archive")
-    A.run("pin", "a/large")
+    Path("id").write_text(A.run("object", "add", "-", stdin=OBJECT) + "\n")
+    A.run("node", "tags", "--set", "archive")
+    A.run("copies", "pin", "a/large")
     converge()
 
     Path("manifest").write_text("\n".join(sorted(describe_folder(A))) + "\n")
@@ -144,12 +153,9 @@ def record() -> None:
 
     # Node a stops in order, and node b dies with a write that only its journal has.
     write_durably("b/last", "last words\n")
-    process = B.ask("status")["pid"]
     A.stop()
     write_durably("b/journal", "journal only\n")
-    os.kill(process, signal.SIGKILL)
-    wait_for("node b has ended", Path(f"/proc/{process}").exists, False)
-    run("umount", "--lazy", "b")
+    B.kill()
 
 
 def without_new_fields(new: Any, old: Any) -> Any:
@@ -173,9 +179,7 @@ def check_history() -> None:
     main = next(line for line in recorded if line.endswith("refs/heads/main"))
     others = [line for line in list_refs() if not line.endswith("refs/heads/main")]
     expect("the refs are kept", others, [line for line in recorded if line != main])
-    run("git", "clone", url(A, "--write"), "clone")
-    ancestry = attempt("git", "-C", "clone", "merge-base", "--is-ancestor", main.split()[0], "main")
-    expect("an earlier clone can fast-forward", ancestry.returncode, 0)
+    clone_at(A, "clone", main.split()[0])
     other = url(A).replace("/cell.git", "/other.git")
     expect("the second volume has its branch", "refs/heads/main" in run("git", "ls-remote", other), True)
 
@@ -184,25 +188,41 @@ def check_history() -> None:
     expect("the log is kept", without_new_fields([shown.get(commit["id"]) for commit in commits], commits), commits)
 
 
+def work_alone(node: Node, line: str, word: str) -> None:
+    replace_in(f"{node.name}/text", f"\n{line}\n", f"\n{word}\n")
+    node.sync("--level", "1")
+
+
 def check() -> None:
-    # Node a runs alone at first, so that it cannot fetch what it has lost.
+    # Each node runs alone at first, so that it cannot fetch what it has lost.
     A.start()
     check_entries(A)
     check_history()
     conflicts = json.loads(Path("conflicts.json").read_text())
     expect("the conflict is kept", without_new_fields(A.ask("conflicts"), conflicts), conflicts)
-    A.run("get", Path("id").read_text().strip(), "object")
+    A.run("object", "get", Path("id").read_text().strip(), "object")
     expect("an object is read by its id", Path("object").read_bytes(), OBJECT)
+    work_alone(A, "10", "ten")
+    fast_forward("clone", A)
+    A.stop()
 
     B.start()
     expect("a killed node keeps a write", Path("b/last").read_text(), "last words\n")
     expect("a killed node replays its journal", Path("b/journal").read_text(), "journal only\n")
-    wait_for_file("a/journal", b"journal only\n")
     check_entries(B)
+    work_alone(B, "40", "forty")
+    run("git", "clone", url(B), "clone-of-b")
 
-    Path("a/new").write_text("new\n")
-    wait_for_file("b/new", b"new\n")
-    push_file("clone", "pushed-later", "origin", "HEAD:main")
+    A.start()
+    converge()
+    words = [word for word in Path("a/text").read_text().split() if word.isalpha()]
+    expect("the work of both nodes is merged", words, ["five", "ten", "forty", "fifty"])
+    expect("the unsent write arrives", Path("a/journal").read_text(), "journal only\n")
+    fast_forward("clone", B)
+    fast_forward("clone-of-b", A)
+    expect("a clone gets the merged text", Path("clone/text").read_text(), Path("a/text").read_text())
+
+    push_file("clone", "pushed-later", url(A, "--write"), "HEAD:main")
     wait_for_file("b/pushed-later", b"pushed-later\n")
     A.stop()
     B.stop()

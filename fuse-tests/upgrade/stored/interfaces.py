@@ -7,6 +7,13 @@ from typing import Any
 
 from .nodes import Node, attempt, program, run
 
+# The names of disk formats change freely, and the behaviour of this flag becomes the default.
+NOT_PROMISED = ("json version: .disk.", "volume retention --amend")
+
+
+def select_required(items: list[str]) -> set[str]:
+    return {item for item in items if not item.startswith(NOT_PROMISED)}
+
 
 def list_fields(value: Any, path: str) -> Iterator[str]:
     if isinstance(value, dict):
@@ -48,12 +55,12 @@ def find_refused(lines: list[str]) -> list[str]:
     """Returns the lines of an earlier `list_commands` that this program refuses."""
     shown: dict[str, list[str]] = {}
     refused = []
-    for line in lines:
+    for line in sorted(select_required(lines)):
         command, dashes, name = line.partition("--")
         if dashes + name in shown.get(command.strip(), []):
             continue
 
-        # An old spelling may be missing from the help and still work.
+        # A flag may be missing from the help and still work.
         done = attempt(program(), *line.split(), "--help")
         if re.search(b"unexpected argument|unrecognized subcommand", done.stderr):
             refused.append(line)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -91,16 +92,20 @@ class HttpAnswer:
 
 @dataclass(frozen=True)
 class Node:
-    """A node with the folder NAME and the state directory sNAME, both in the working directory."""
+    """A node with the folder NAME in the working directory. Its state is in sNAME there, or is that of a named cell."""
 
     name: str
     port: int
+    cell: str | None = None
+
+    def select(self) -> list[str]:
+        return ["--cell", self.cell] if self.cell else ["--state", f"s{self.name}"]
 
     def attempt(self, *words: str) -> subprocess.CompletedProcess[bytes]:
-        return attempt(program(), *words, "--state", f"s{self.name}")
+        return attempt(program(), *words, *self.select())
 
     def run(self, *words: str, stdin: bytes = b"") -> str:
-        return run(program(), *words, "--state", f"s{self.name}", stdin=stdin).strip()
+        return run(program(), *words, *self.select(), stdin=stdin).strip()
 
     def ask(self, *words: str) -> Any:
         return json.loads(self.run(*words, "--json"))
@@ -112,11 +117,19 @@ class Node:
     def stop(self) -> None:
         self.run("umount", "--all")
 
+    def kill(self) -> None:
+        process = self.ask("status")["pid"]
+        os.kill(process, signal.SIGKILL)
+        wait_for(f"node {self.name} has ended", Path(f"/proc/{process}").exists, False)
+        run("umount", "--lazy", self.name)
+
     def sync(self, *words: str) -> None:
         self.run("sync", *words, "--timeout", f"{PATIENCE_S}s")
 
-    def http(self, route: str, token: str | None = None, upload: bytes | None = None) -> HttpAnswer:
-        headers = {"Authorization": f"Bearer {token}"} if token else {}
+    def http(
+        self, route: str, token: str | None = None, upload: bytes | None = None, scheme: str = "Bearer"
+    ) -> HttpAnswer:
+        headers = {"Authorization": f"{scheme} {token}"} if token else {}
         method = "GET" if upload is None else "PUT"
         request = urllib.request.Request(f"http://127.0.0.1:{self.port}{route}", upload, headers, method=method)
         # Unlike the default opener, this one uses no proxy and returns refusals as answers.

@@ -4,6 +4,7 @@ It has stored settings, links, an adopted directory, a media volume, an unfinish
 git working tree and in SQLite databases.
 """
 
+import hashlib
 import os
 import re
 import signal
@@ -15,7 +16,7 @@ from typing import Any
 
 from .archive import numbered_lines
 from .interfaces import list_command_fields
-from .nodes import CENTURY, HttpAnswer, Node, expect, run, wait_for, wait_for_file
+from .nodes import CENTURY, HttpAnswer, Node, expect, program, run, wait_for, wait_for_file
 
 ADMIN = Node("admin", 23921)
 WRITER = Node("writer", 23922)
@@ -244,6 +245,14 @@ def check_conflicts() -> None:
         expect("a database gets the chosen rows", query(f"writer/{mode}.db", "select * from t"), ["base", "writer"])
 
 
+def hash_backup(name: str) -> dict[Path, str]:
+    files = [path for path in Path("svault/backups", name).rglob("*") if path.is_file()]
+    # The node appends to the pack of chunks that it shares with the backup.
+    files = [path for path in files if "chunks" not in path.parts]
+    expect("the backup has files", bool(files), True)
+    return {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
+
+
 def is_latest_backup_complete() -> bool:
     backups = VAULT.ask("node", "backups")["backups"]
     return bool(max(backups, key=lambda backup: (backup["time"], backup["name"]))["complete"])
@@ -258,27 +267,30 @@ def check_backups(notes: dict[str, Any]) -> None:
     expect("the stored backup is complete", backups[notes["backup"]]["complete"], True)
     wait_for("the latest backup is complete", is_latest_backup_complete, True)
 
-    rescued = Node("rescued", 23925)
-    run("cp", "-RL", backups[notes["backup"]]["path"], "srescued")
-    rescued.run("volume", "export", "exported", "--volume", "photos")
+    path = backups[notes["backup"]]["path"]
+    run(program(), "volume", "export", "exported", "--volume", "photos", "--state", path)
     expect("the backup exports a photo", Path("exported/old.JPG").read_bytes(), PHOTO)
+    rescued = Node("rescued", 23925)
+    run("cp", "-RL", path, "srescued")
     rescued.run("mount", "rescued", "--listen", f"127.0.0.1:{rescued.port}")
     wait_for_file("rescued/thesis", b"thesis\n")
     expect("only the backup has a purged file", os.path.exists("admin/thesis"), False)
     rescued.stop()
 
 
-def check(notes: dict[str, Any]) -> None:
+def check(notes: dict[str, Any], is_newest: bool) -> None:
     # An unfinished upload expires a week after the modification time of its file, and no setting changes that.
     for path in Path("sadmin/volumes/cell/uploads").iterdir():
         path.touch()
+    backup = hash_backup(notes["backup"])
     # The nodes get no flags, so that their addresses come from the stored settings.
     ADMIN.run("mount", "admin")
     WRITER.run("mount", "writer")
     VAULT.run("serve")
     sync()
     wait_for("roles, settings, links and conflicts are kept", describe, notes["stored"])
-    wait_for("no setting or field is gone", lambda: set(notes["offered"]) - list_offered(), set())
+    if is_newest:
+        wait_for("no setting or field is gone", lambda: set(notes["offered"]) - list_offered(), set())
 
     check_links(notes)
     check_files()
@@ -287,5 +299,6 @@ def check(notes: dict[str, Any]) -> None:
     wait_for_file("admin/new", b"new\n")
     expect("a writer cannot invite", WRITER.attempt("invite").returncode, 5)
     check_backups(notes)
+    expect("the stored backup is unchanged", hash_backup(notes["backup"]), backup)
     for node in NODES:
         node.stop()
