@@ -48,6 +48,7 @@ mod objects;
 mod order;
 mod output;
 mod paths;
+mod progress_line;
 mod purge;
 mod restart;
 mod restore;

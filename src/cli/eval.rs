@@ -1,9 +1,9 @@
 //! `cellfs gossip eval`: reads a scenario from the command line, runs it, and prints the report.
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cellfs_base::duration::parse_precise;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -11,8 +11,9 @@ use cellfs_gossip::GossipConfig;
 use cellfs_gossip::eval::EvalScenario;
 use clap::{Args, ValueEnum};
 
-use super::output::{CLEAR_LINE, print_json, print_raw};
+use super::output::{print_json, print_raw};
 use super::paths::quoted;
+use super::progress_line::ProgressLine;
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum GossipProfile {
@@ -101,11 +102,10 @@ pub(super) fn run(args: &EvalGossipArgs) -> CommandResult<()> {
     // A wrong path must fail before a long run.
     let page = args.html.as_ref().map(File::create).transpose();
     let page = page.map_err(page_error)?;
-    let report = scenario.run(progress_printer());
+    let mut line = ProgressLine::new(Duration::from_secs(30));
+    let report = scenario.run(|done| line.show(|| format!("simulated {:.0} %", 100.0 * done)));
+    line.clear();
     let report = report.map_err(CommandError::failed)?;
-    if io::stderr().is_terminal() {
-        let _ = write!(io::stderr(), "{CLEAR_LINE}");
-    }
     if args.json {
         print_json(&report)?;
     } else {
@@ -113,22 +113,6 @@ pub(super) fn run(args: &EvalGossipArgs) -> CommandResult<()> {
     }
     let written = page.map(|mut page| page.write_all(report.to_html().as_bytes()));
     written.transpose().map(drop).map_err(page_error)
-}
-
-/// Redraws a line on a terminal, and otherwise prints a line now and then.
-fn progress_printer() -> impl FnMut(f64) {
-    let (pause_ms, start, end) = if io::stderr().is_terminal() {
-        (250, "\r", "")
-    } else {
-        (30_000, "", "\n")
-    };
-    let mut last = Instant::now();
-    move |done| {
-        if last.elapsed() >= Duration::from_millis(pause_ms) {
-            last = Instant::now();
-            let _ = write!(io::stderr(), "{start}simulated {:.0} %{end}", 100.0 * done);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -6,9 +6,8 @@ pub(super) mod in_place;
 mod obstacles;
 mod work_area;
 
-use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -19,10 +18,10 @@ use cellfs_interfaces::extraction::{
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{CLEAR_LINE, or_text, print_json, print_note, print_raw};
+use super::output::{or_text, print_json, print_note, print_raw};
 use super::paths::quoted;
+use super::progress_line::ProgressLine;
 
-const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause between lines of progress in a log.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -78,33 +77,20 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
 
 /// Runs `work`, and shows the progress that it reports.
 fn with_progress<T>(work: impl FnOnce(&mut dyn FnMut(ExtractionProgress)) -> T) -> T {
-    let is_terminal = io::stderr().is_terminal();
-    let mut due = Instant::now();
-    let result = work(&mut |progress: ExtractionProgress| {
-        if Instant::now() < due {
-            return;
-        }
-        let (start, end, pause) = if is_terminal {
-            (CLEAR_LINE, "", REDRAW_INTERVAL)
-        } else {
-            ("", "\n", LOG_INTERVAL)
-        };
-        due = Instant::now() + pause;
-        let (verb, unit) = match progress.phase {
-            ExtractionPhase::Fetching => ("fetching", "large files"),
-            ExtractionPhase::Writing => ("exporting", "entries"),
-            ExtractionPhase::Verifying => ("verifying", "entries"),
-        };
-        let done = progress.entries;
-        let total = progress.total;
-        let bytes = format_bytes(progress.bytes);
-        let text = format!("{verb}: {done} of {total} {unit}, {bytes}");
-        let _ = write!(io::stderr(), "{start}{text}{end}");
-    });
-    if is_terminal {
-        let _ = write!(io::stderr(), "{CLEAR_LINE}");
-    }
-    result
+    let mut line = ProgressLine::new(LOG_INTERVAL);
+    work(&mut |progress| line.show(|| describe_progress(&progress)))
+}
+
+fn describe_progress(progress: &ExtractionProgress) -> String {
+    let (verb, unit) = match progress.phase {
+        ExtractionPhase::Fetching => ("fetching", "large files"),
+        ExtractionPhase::Writing => ("exporting", "entries"),
+        ExtractionPhase::Verifying => ("verifying", "entries"),
+    };
+    let done = progress.entries;
+    let total = progress.total;
+    let bytes = format_bytes(progress.bytes);
+    format!("{verb}: {done} of {total} {unit}, {bytes}")
 }
 
 fn describe_amounts(report: &ExtractionReport) -> String {

@@ -1,7 +1,7 @@
 //! Terminal output and prompts while a node starts.
 
 use std::collections::VecDeque;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -12,24 +12,20 @@ use cellfs_control::failure::CommandResult;
 use cellfs_control::readiness::{ReadyInfo, StartupEvent, StartupListener, SyncProgress};
 
 use super::cells::hints;
-use super::output::{CLEAR_LINE, Tone, confirm, or_text, print_line, print_note, print_raw};
+use super::output::{Tone, confirm, or_text, print_line, print_note, print_raw};
 use super::paths::quoted;
+use super::progress_line::ProgressLine;
 use super::service::has_systemd;
 
-/// Delay before showing progress.
-const INITIAL_DELAY: Duration = Duration::from_millis(250);
 /// The averaging window for the rate.
 const RATE_WINDOW: Duration = Duration::from_secs(4);
-/// Minimum time between redraws.
-const REDRAW_INTERVAL: Duration = Duration::from_millis(34);
 
 /// Shows startup events to the user. Draws progress only on a terminal.
 #[derive(Debug)]
 pub(super) struct StartupScreen {
     /// Whether the output goes to a log, which other people may read and which is kept for long.
     is_logged: bool,
-    begin: Instant,
-    drawn: Mutex<Option<Instant>>,
+    line: Mutex<ProgressLine>,
     meter: Mutex<RateMeter>,
 }
 
@@ -64,8 +60,7 @@ impl StartupScreen {
     pub(super) fn new() -> Self {
         Self {
             is_logged: false,
-            begin: Instant::now(),
-            drawn: Mutex::new(None),
+            line: Mutex::new(ProgressLine::new(Duration::MAX)),
             meter: Mutex::default(),
         }
     }
@@ -77,23 +72,14 @@ impl StartupScreen {
         }
     }
 
-    fn draw(&self, p: &SyncProgress) {
-        let mut drawn = lock(&self.drawn);
-        let rate = lock(&self.meter).record(Instant::now(), p.bytes_done);
-        let due = drawn.map_or(self.begin + INITIAL_DELAY, |d| d + REDRAW_INTERVAL);
-        if Instant::now() < due || !io::stderr().is_terminal() {
-            return;
-        }
-        *drawn = Some(Instant::now());
-        let text = describe_fetch(p, rate);
-        let _ = write!(io::stderr(), "{CLEAR_LINE}syncing: {text}");
+    fn draw(&self, progress: &SyncProgress) {
+        let rate = lock(&self.meter).record(Instant::now(), progress.bytes_done);
+        lock(&self.line).show(|| format!("syncing: {}", describe_fetch(progress, rate)));
     }
 
     /// Erases the progress line before further output.
     pub(super) fn clear(&self) {
-        if lock(&self.drawn).take().is_some() {
-            let _ = write!(io::stderr(), "{CLEAR_LINE}");
-        }
+        lock(&self.line).clear();
     }
 }
 

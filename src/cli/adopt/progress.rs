@@ -1,6 +1,5 @@
-//! Shows how far an adoption is: in one redrawn line on a terminal, and otherwise in a line now and then.
+//! Shows how far an adoption is, from a thread of its own.
 
-use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
@@ -9,9 +8,8 @@ use std::time::Duration;
 
 use cellfs_base::readable::format_bytes;
 
-use crate::cli::output::{CLEAR_LINE, print_note};
+use crate::cli::progress_line::{ProgressLine, REDRAW_INTERVAL};
 
-const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The work that is done.
@@ -32,28 +30,18 @@ impl AdoptionProgressDisplay {
         bytes: u64,
     ) -> Self {
         let (running, ended) = sync_channel(0);
-        let is_terminal = io::stderr().is_terminal();
-        let interval = if is_terminal {
-            REDRAW_INTERVAL
-        } else {
-            LINE_INTERVAL
+        let describe = move || {
+            format!(
+                "{activity}: {} of {files} files, {} of {}",
+                progress.files.load(Ordering::Relaxed),
+                format_bytes(progress.bytes.load(Ordering::Relaxed).min(bytes)),
+                format_bytes(bytes)
+            )
         };
         let thread = std::thread::spawn(move || {
-            while ended.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
-                let line = format!(
-                    "{activity}: {} of {files} files, {} of {}",
-                    progress.files.load(Ordering::Relaxed),
-                    format_bytes(progress.bytes.load(Ordering::Relaxed).min(bytes)),
-                    format_bytes(bytes)
-                );
-                if is_terminal {
-                    let _ = write!(io::stderr(), "{CLEAR_LINE}{line}");
-                } else {
-                    print_note(line);
-                }
-            }
-            if is_terminal {
-                let _ = write!(io::stderr(), "{CLEAR_LINE}");
+            let mut line = ProgressLine::new(LINE_INTERVAL);
+            while ended.recv_timeout(REDRAW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                line.show(&describe);
             }
         });
         Self(Some((running, thread)))
