@@ -165,7 +165,7 @@ fn a_kill_after_a_restart_loses_nothing() {
 fn answer_for_a_slow_client(node: &RunningNode, request: &serde_json::Value) -> Option<String> {
     let send = |fillers: usize, last: &str| {
         let mut socket = UnixStream::connect(node.state().join("control.sock")).expect("connected");
-        let lines = "{\"v\":1,\"op\":\"none\"}\n".repeat(fillers) + last;
+        let lines = "{\"v\":2,\"op\":\"none\"}\n".repeat(fillers) + last;
         socket.write_all(lines.as_bytes()).expect("sent");
         socket
     };
@@ -191,9 +191,9 @@ fn answer_for_a_slow_client(node: &RunningNode, request: &serde_json::Value) -> 
 #[test]
 fn a_node_answers_before_it_restarts_stops_or_leaves() {
     for request in [
-        serde_json::json!({"v": 1, "op": "restart", "program": program()}),
-        serde_json::json!({"v": 1, "op": "shutdown"}),
-        serde_json::json!({"v": 1, "op": "leave", "force": true}),
+        serde_json::json!({"v": 2, "op": "restart", "program": program()}),
+        serde_json::json!({"v": 2, "op": "shutdown"}),
+        serde_json::json!({"v": 2, "op": "leave", "force": true}),
     ] {
         let lab = TestCluster::new();
         let node = lab.first("n1");
@@ -246,7 +246,7 @@ fn restart_rejects_an_unusable_binary() {
             .call(&RestartCommand { program })
             .expect_err("it cannot");
         assert!(e.what.contains(why), "{e:?}");
-        assert!(e.hint.is_some_and(|h| h.contains("cellfs umount --all")));
+        assert_eq!(e.hint, None, "the command lists the steps");
         a.write("f", other);
         assert_eq!(a.read("f"), other);
     }
@@ -254,40 +254,32 @@ fn restart_rejects_an_unusable_binary() {
 }
 
 #[needs::fuse]
-#[needs::linux(6, 9)]
 #[test]
-fn an_older_release_cannot_take_over_limits_or_a_second_disk() {
+fn status_and_doctor_notice_a_replaced_program() {
     let lab = TestCluster::new();
-    let older = lab.path("older");
-    let disk = lab.dir("disk");
-    let script = r#"echo '{"disk": {"handed": 2, "pins": 2, "promises": 2, "ordering": 1}}'"#;
-    std::fs::write(&older, format!("#!/bin/sh\n{script}\n")).expect("written");
-    run(Command::new("chmod").arg("+x").arg(&older));
-    let refusal = |node: &RunningNode| {
-        let mut client = ControlClient::connect(node.state()).expect("it answers");
-        let program = older.clone();
-        let result = client.call(&RestartCommand { program });
-        result.expect_err("it cannot").what
+    let installed = lab.path("cellfs");
+    let install = || {
+        std::fs::copy(program(), lab.path("new")).expect("copied");
+        std::fs::rename(lab.path("new"), &installed).expect("renamed");
     };
     let node = lab.first("n1");
-    node.cli(&["volume", "protect"]);
-    assert!(refusal(&node).contains("protected volumes"));
-    node.cli(&["volume", "protect", "--off"]);
-    let flag = ["--content-dir".as_ref(), disk.as_os_str()];
-    let node = node.stop().args(flag).start();
-    assert!(refusal(&node).contains("a second disk"));
-    node.write("file", "text");
-    node.cli(&["node", "restart"]);
-    assert_eq!(node.read("file"), "text");
-    // Older releases refuse to open a journal with a segment of an unknown version.
-    let barrier = node
-        .state()
-        .join("volumes/cell/journal/0000000000000000.log");
-    assert!(
-        std::fs::read(barrier)
-            .expect("read")
-            .starts_with(b"cellfsJ2")
-    );
+    let restart = || {
+        run(Command::new(&installed)
+            .args(["node", "restart", "--state"])
+            .arg(node.state()))
+    };
+    let is_noticed = |command| {
+        String::from_utf8_lossy(&node.try_cli(&[command]).stdout).contains("has been replaced")
+    };
+
+    node.cli(&["umount", node.dir().to_str().expect("UTF-8")]);
+    install();
+    restart();
+    assert!(!is_noticed("status"));
+    install();
+    assert!(is_noticed("status") && is_noticed("doctor"));
+    restart();
+    assert!(!is_noticed("status"));
 }
 
 #[needs::fuse]

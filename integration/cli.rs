@@ -506,11 +506,11 @@ fn control_socket_survives_malformed_requests() {
         (mode(""), mode("control.sock"), mode("log")),
         (0o700, 0o600, 0o600)
     );
-    assert!(send_raw_request(&state, b"{\"v\":1,\"op\":\"status\"}\n").contains("\"ok\":"));
+    assert!(send_raw_request(&state, b"{\"v\":2,\"op\":\"status\"}\n").contains("\"ok\":"));
     assert!(
-        send_raw_request(&state, b"{\"v\":2,\"op\":\"future\"}\n").contains("control protocol 2")
+        send_raw_request(&state, b"{\"v\":3,\"op\":\"future\"}\n").contains("control protocol 2")
     );
-    assert!(send_raw_request(&state, b"{\"v\":1,\"op\":\"nonsense\"}\n").contains("\"error\""));
+    assert!(send_raw_request(&state, b"{\"v\":2,\"op\":\"nonsense\"}\n").contains("\"error\""));
     assert!(send_raw_request(&state, &vec![b'a'; 3 << 20]).contains("at most 1048576 bytes"));
     for n in 0..300_usize {
         let mut bytes = vec![0; n];

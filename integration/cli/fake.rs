@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cellfs_base::cid::Cid;
-use cellfs_base::config::NodeOptions;
+use cellfs_base::config::{NodeOptions, start_only};
 use cellfs_base::path::VolumePath;
 use cellfs_control::byte_stream::ByteStream;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -15,14 +15,20 @@ use cellfs_control::lock::StateLock;
 use cellfs_control::readiness::{ReadinessReporter, ReadyInfo};
 use cellfs_control::server::ControlServer;
 use cellfs_control::table::CommandTable;
+use cellfs_services::backups::commands::{BackupReport, BackupsCommand};
 use cellfs_services::copies::commands::{LayoutCommand, PinCommand, ScrubCommand, TagsCommand};
 use cellfs_services::copies::reports::{
     DeferredDrop, LayoutReport, MemberTags, PinReport, VolumeScrubReport,
 };
-use cellfs_services::handover::commands::LeaveCommand;
-use cellfs_services::handover::forget::ForgetCommand;
-use cellfs_services::health::commands::{StatusCommand, TrafficCommand};
-use cellfs_services::health::reports::{HeadStatus, NodeStatus, TrafficReport, VolumeStatus};
+use cellfs_services::handover::commands::{CutOffCommand, LeaveCommand, LossesCommand};
+use cellfs_services::handover::forget::{ForgetNodesCommand, ForgetReport};
+use cellfs_services::handover::reports::LossReport;
+use cellfs_services::health::commands::{
+    OverviewCommand, StartSettingsCommand, StatusCommand, TrafficCommand,
+};
+use cellfs_services::health::reports::{
+    HeadStatus, NodeOverview, NodeStatus, TrafficReport, VolumeStatus,
+};
 use cellfs_services::history::commands::{
     CheckoutCommand, ConflictsCommand, DiffCommand, LogCommand, MergesCommand, ResolveCommand,
     RestoreCommand,
@@ -32,11 +38,11 @@ use cellfs_services::history::reports::{
 };
 use cellfs_services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
 use cellfs_services::members::commands::{
-    AdmitCommand, InviteCommand, MemberEntry, MembersCommand, ReadOnlyInviteCommand,
-    ReadOnlyTicket, ReconnectCommand,
+    AdmitCommand, InviteCommand, MemberEntry, MembersCommand, MountTicketCommand, ReconnectCommand,
 };
 use cellfs_services::objects::commands::{
-    AddCommand, AddResponse, GetCommand, ObjectStat, StatObjectCommand,
+    AddCommand, AddResponse, CatalogObject, GetCommand, ListObjectsCommand, ObjectPage, ObjectStat,
+    StatObjectCommand,
 };
 use cellfs_services::retention::commands::GcCommand;
 use cellfs_services::retention::reports::{RepoSizeReport, VolumeGcReport};
@@ -100,6 +106,7 @@ fn node(options: NodeOptions, readiness: ReadinessReporter) -> CommandResult<()>
         let fake = FakeNode {
             options: options.clone(),
             mounts: Mutex::default(),
+            objects: Mutex::default(),
             stop: stop.clone(),
         };
         if let Some(dir) = &options.dir {
@@ -137,6 +144,7 @@ impl ByteStream for FakeContent {
 struct FakeNode {
     options: NodeOptions,
     mounts: Mutex<Vec<MountStatus>>,
+    objects: Mutex<Vec<CatalogObject>>,
     stop: CancellationToken,
 }
 
@@ -150,10 +158,28 @@ impl FakeNode {
         });
     }
 
+    fn status(&self) -> NodeStatus {
+        NodeStatus {
+            node: "abc123".to_owned(),
+            pid: std::process::id(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            name: self.options.name.clone(),
+            listen: self.options.listen.to_string(),
+            mounts: self.mounts.lock().expect("lock").clone(),
+            volumes: vec![VolumeStatus {
+                name: "cell".to_owned(),
+                heads: vec![HeadStatus::default()],
+                journal: "ok".to_owned(),
+                ..VolumeStatus::default()
+            }],
+            ..NodeStatus::default()
+        }
+    }
+
     fn ready_info(&self, dir: Option<PathBuf>) -> ReadyInfo {
         ReadyInfo {
             node: "abc123".to_owned(),
-            join: Some("TICKET-1-86400".to_owned()),
+            join: None,
             url: Some(self.git("read", "cell")),
             dir,
         }
@@ -177,26 +203,16 @@ impl FakeNode {
 /// Returns the commands that the tests of the command line need.
 fn command_table(node: &Arc<FakeNode>) -> CommandTable {
     let mut table = CommandTable::default();
-    table.add_blocking(node, |this, StatusCommand| {
-        Ok(NodeStatus {
-            node: "abc123".to_owned(),
-            pid: std::process::id(),
-            version: "0.1.0".to_owned(),
-            name: this.options.name.clone(),
-            listen: this.options.listen.to_string(),
-            mounts: this.mounts.lock().expect("lock").clone(),
-            volumes: vec![VolumeStatus {
-                name: "cell".to_owned(),
-                heads: vec![HeadStatus::default()],
-                journal: "ok".to_owned(),
-                ..VolumeStatus::default()
-            }],
-            ..NodeStatus::default()
+    table.add_blocking(node, |this, StatusCommand| Ok(this.status()));
+    table.add_blocking(node, |this, _: OverviewCommand| {
+        Ok(NodeOverview {
+            status: this.status(),
+            ..NodeOverview::default()
         })
     });
     table.add_blocking(node, |this, what: AttachCommand| {
         let volume = what.volume.map_or_else(|| "cell".to_owned(), String::from);
-        this.mount(&what.dir, &volume, what.read_only);
+        this.mount(&what.dir, &volume, what.options.read_only);
         Ok(this.ready_info(Some(what.dir)))
     });
     table.add_blocking(node, |this, DetachCommand { dir }| {
@@ -214,9 +230,10 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
     table.add_blocking(node, |_, what: InviteCommand| {
         Ok(format!("TICKET-{}-{}", what.uses, what.expires_s))
     });
-    table.add_blocking(node, |_, ReadOnlyInviteCommand(_)| {
-        Ok(ReadOnlyTicket::default())
-    });
+    table.add_blocking(
+        node,
+        |_, MountTicketCommand| Ok("TICKET-1-86400".to_owned()),
+    );
     table.add_blocking(node, |_, ListTokensCommand| Ok(TokenResponse::default()));
     table.add_blocking(node, |this, what: UrlCommand| {
         let volume = what.volume.map_or_else(|| "cell".to_owned(), String::from);
@@ -237,7 +254,19 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
     });
     table.add_blocking(node, |_, _: ReconnectCommand| Ok(Vec::new()));
     table.add_blocking(node, |_, _: LeaveCommand| Ok(()));
-    table.add_blocking(node, |_, _: ForgetCommand| Ok(FakeNode::other("forgotten")));
+    table.add_blocking(node, |_, _: ForgetNodesCommand| Ok(ForgetReport::default()));
+    table.add_blocking(node, |_, _: LossesCommand| Ok(LossReport::default()));
+    table.add_blocking(node, |_, _: CutOffCommand| Ok(Vec::new()));
+    table.add_blocking(node, |_, _: BackupsCommand| {
+        Ok(BackupReport {
+            period: None,
+            backups: Vec::new(),
+            warnings: Vec::new(),
+        })
+    });
+    table.add_blocking(node, |this, StartSettingsCommand| {
+        Ok(start_only::describe_all(&this.options))
+    });
     table.add_blocking(node, |_, what: LogCommand| {
         let volume = what.volume.map_or_else(String::new, String::from);
         let path = what.path.unwrap_or_default();
@@ -294,7 +323,7 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
             ..ChangeReport::default()
         })
     });
-    table.add_upload(node, |_, what: AddCommand, bytes| {
+    table.add_upload(node, |this, what: AddCommand, bytes| {
         Box::pin(async move {
             if what.volume.is_some() {
                 return Err(
@@ -311,7 +340,19 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
                 hash.update(&b);
             }
             let id = Cid::File(hash.finalize().into());
+            let time = 0;
+            this.objects
+                .lock()
+                .expect("lock")
+                .push(CatalogObject { id, length, time });
             Ok(AddResponse { id, length })
+        })
+    });
+    table.add_blocking(node, |this, _: ListObjectsCommand| {
+        let objects = this.objects.lock().expect("lock").clone();
+        Ok(ObjectPage {
+            objects,
+            ..ObjectPage::default()
         })
     });
     table.add_download(node, |_, GetCommand(what)| async move {
@@ -391,7 +432,9 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
             seconds: 2.0,
         }])
     });
-    table.add_blocking(node, |_, _: RestartCommand| Ok(()));
+    table.add_blocking(node, |_, _: RestartCommand| {
+        Err(CommandError::failed("it cannot take over"))
+    });
     table.add_blocking(node, |this, ShutdownCommand| {
         let stop = this.stop.clone();
         tokio::spawn(async move {

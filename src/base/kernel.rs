@@ -54,7 +54,6 @@ impl fmt::Display for KernelVersion {
 
 /// The optional features of FUSE that users notice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct FuseFeatures {
     /// Whether folders can stay mounted during `cellfs node restart`.
     pub restart_in_place: bool,

@@ -6,7 +6,6 @@ use crate::consistency::ConsistencyLevel;
 
 /// The options of a mount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct MountOptions {
     /// Refuse writes.
     pub read_only: bool,
@@ -24,9 +23,7 @@ pub struct MountOptions {
     pub no_sym_follow: bool,
     /// Allow access by other users. Always enabled for mounts made by root.
     pub allow_other: bool,
-    /// The nodes that `fsync` waits for. Travels separately, because the restart format has no
-    /// room for it.
-    #[serde(skip)]
+    /// The nodes that `fsync` waits for.
     pub level: ConsistencyLevel,
 }
 

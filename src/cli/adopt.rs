@@ -179,7 +179,7 @@ impl AdoptingFolder {
                 _ if self.offer() => return self.adopt(self.ask_covered()?),
                 _ => {}
             },
-            // The mount has succeeded, also if the node is too old for the question.
+            // The mount has succeeded, also if the question has failed.
             _ if self.had_files => self.warn_without_remedy(),
             _ => {}
         }

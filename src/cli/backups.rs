@@ -1,6 +1,6 @@
 //! The command `cellfs node backups`.
 
-use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::backups::commands::{BackupEntry, BackupReport, BackupsCommand};
 use clap::Args;
 
@@ -54,11 +54,7 @@ pub(super) fn verify(args: &OutputArgs) -> CommandResult<()> {
         verify: true,
         ..BackupsCommand::default()
     };
-    let mut backups = match args.call(&command) {
-        // An older node does not know the command, and has no backups.
-        Err(failure) if failure.code == CommandExitCode::Usage => return Ok(()),
-        report => report?.backups,
-    };
+    let mut backups = args.call(&command)?.backups;
     backups.retain(|backup| backup.damaged);
     if backups.is_empty() {
         return Ok(());

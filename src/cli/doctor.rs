@@ -19,6 +19,7 @@ use serde::Serialize;
 
 use super::args::OutputArgs;
 use super::output::print_line;
+use super::restart::describe_outdated_program;
 use super::service::{NodeService, has_systemd};
 use super::status::{exit_with, tone_of};
 
@@ -88,7 +89,9 @@ pub(super) fn run(args: &DoctorArgs) -> CommandResult<()> {
     let state = args.show.state.dir();
     let node = ControlClient::try_connect(&state).and_then(|client| {
         let ask = |mut client: ControlClient| {
-            Ok((client.call(&StatusCommand)?, client.call(&HealthCommand)?))
+            let mut status = client.call(&StatusCommand)?;
+            status.warnings.extend(describe_outdated_program(&status));
+            Ok((status, client.call(&HealthCommand)?))
         };
         client.map(ask).transpose()
     });

@@ -2,13 +2,12 @@
 
 use std::io::{self, IsTerminal};
 
-use cellfs_control::failure::{CommandExitCode, CommandResult};
-use cellfs_services::handover::forget::{ForgetCommand, ForgetNodesCommand, ForgetReport};
+use cellfs_control::failure::CommandResult;
+use cellfs_services::handover::forget::{ForgetNodesCommand, ForgetReport};
 use cellfs_services::members::commands::MemberEntry;
-use cellfs_services::members::secret::HasSecretCommand;
 use clap::Args;
 
-use super::args::{OutputArgs, StateArgs};
+use super::args::OutputArgs;
 use super::leave::{print_cut_off, print_losses, require_yes};
 use super::output::{format_time, note_names, print_line, print_note, short_id};
 
@@ -39,7 +38,7 @@ pub(super) fn run(args: ForgetArgs) -> CommandResult<()> {
     let mut loses_something = false;
     for node in &args.nodes {
         loses_something |= print_losses(state, Some(node.clone()))?;
-        loses_something |= print_cut_off(state, Some(node.clone()));
+        loses_something |= print_cut_off(state, Some(node.clone()))?;
     }
     // A stolen machine is lost in any case.
     if loses_something && !args.yes && !args.stolen && io::stdin().is_terminal() {
@@ -52,16 +51,7 @@ pub(super) fn run(args: ForgetArgs) -> CommandResult<()> {
         stolen: args.stolen,
         readmit: args.readmit,
     };
-    let report = match state.call(&command) {
-        Err(failure)
-            if failure.code == CommandExitCode::Usage
-                && !command.stolen
-                && command.readmit.is_empty() =>
-        {
-            forget_on_older_node(state, &command)?
-        }
-        report => report?,
-    };
+    let report = state.call(&command)?;
     args.show.print(&report, |report| {
         for member in &report.forgotten {
             print_line(format!("forgot {} ({})", member.node, member.name))?;
@@ -70,31 +60,18 @@ pub(super) fn run(args: ForgetArgs) -> CommandResult<()> {
             print_line(format!("readmitted {} ({})", member.node, member.name))?;
         }
         if !report.readmitted.is_empty() {
-print_note("Every member that had accepted the earlier revocation now reports a dispute, and can be a readmitted one. Run `cellfs status` on each member, and repeat `cellfs node forget` where it is red.");
-}
-if let Some(secret) = &report.new_secret {
+            print_note(
+                "Every member that had accepted the earlier revocation now reports a dispute, and can be a readmitted one. \
+                 Run `cellfs status` on each member, and repeat `cellfs node forget` where it is red.",
+            );
+        }
+        if let Some(secret) = &report.new_secret {
             print_line(format!("new secret: {}", secret.0))?;
         }
         note_what_ends(report);
         note_what_stays(report, command.stolen);
         Ok(())
     })
-}
-
-fn forget_on_older_node(
-    state: &StateArgs,
-    command: &ForgetNodesCommand,
-) -> CommandResult<ForgetReport> {
-    let mut report = ForgetReport::default();
-    for node in &command.nodes {
-        report.forgotten.push(state.call(&ForgetCommand {
-            node: node.clone(),
-            force: command.force,
-        })?);
-    }
-    // The first releases do not know the question.
-    report.secret_is_valid = state.call(&HasSecretCommand).unwrap_or(false);
-    Ok(report)
 }
 
 fn note_what_ends(report: &ForgetReport) {

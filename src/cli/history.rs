@@ -9,7 +9,7 @@ use cellfs_base::commit_time::CLOCK_WARNING_PREFIX;
 use cellfs_base::git_program::install_hint;
 use cellfs_base::{calendar, clock};
 use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::events::commands::DescribeCommitsCommand;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::history::commands::{DiffCommand, EntriesCommand, HistoryScope, LogCommand};
@@ -71,18 +71,12 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
             skip: 0,
             limit: args.limit,
         };
-        match client.call(&command) {
-            Ok(Some(page)) => return print_entries(&page, &args.show),
-            Ok(None) if args.entries => {
-                let what = "the log of a file has its versions, and no entries";
-                return Err(
-                    CommandError::usage(what).hint("name a directory, or leave out --entries")
-                );
-            }
-            Ok(None) => {}
-            // A node of an earlier release lists only single commits.
-            Err(failure) if failure.code == CommandExitCode::Usage && !args.entries => {}
-            Err(failure) => return Err(failure),
+        if let Some(page) = client.call(&command)? {
+            return print_entries(&page, &args.show);
+        }
+        if args.entries {
+            let what = "the log of a file has its versions, and no entries";
+            return Err(CommandError::usage(what).hint("name a directory, or leave out --entries"));
         }
     }
 
@@ -132,7 +126,7 @@ fn print_entries(page: &HistoryEntryPage, show: &OutputArgs) -> CommandResult<()
         .print_or(EMPTY_LOG)
 }
 
-/// Replaces the subjects of a directory's commits with verbs and paths. An older node leaves the subjects.
+/// Replaces the subjects of a directory's commits with verbs and paths. A failure leaves the subjects.
 pub(super) fn name_changed_paths(
     client: &mut ControlClient,
     what: &LogCommand,

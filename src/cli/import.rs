@@ -132,11 +132,7 @@ fn retain_stored(known: &mut ImportedFiles, args: &ImportArgs) -> CommandResult<
     let mut after = None;
     loop {
         let volume = args.volume.name()?;
-        let page = match client.call(&ListObjectsCommand { volume, after }) {
-            // The first release has no list of objects.
-            Err(failure) if failure.code == CommandExitCode::Usage => return Ok(()),
-            page => page?,
-        };
+        let page = client.call(&ListObjectsCommand { volume, after })?;
         after = page.objects.last().map(|object| object.id);
         stored.extend(page.objects.iter().map(|object| object.id));
         if !page.more {

@@ -55,9 +55,9 @@ struct PathInfo {
     locate: Option<LocateReport>,
     /// Absent without large files.
     large: Option<PlacementReport>,
-    /// Absent for a file, and for a node of an older release.
+    /// Absent for a file.
     contents: Option<DirectorySizes>,
-    /// Absent for a node of an older release.
+    /// Absent for a local path.
     #[serde(flatten)]
     shared: Option<PathLinks>,
 }
@@ -138,7 +138,7 @@ fn gather(
         return Ok(info);
     }
 
-    info.shared = client.call(&FindLinksCommand(of.clone())).ok();
+    info.shared = Some(client.call(&FindLinksCommand(of.clone()))?);
     let last = LogCommand {
         volume: volume.clone(),
         path: Some(path.clone()),
@@ -173,7 +173,7 @@ fn gather(
             of: of.clone(),
             limit: SUBDIRECTORIES_MAX,
         };
-        // An older node does not know the command, and everything else is still worth showing.
+        // Everything else is worth showing without the size.
         let sizes = client.call(&command).inspect_err(|failure| {
             print_note(format!("The size is unknown: {}", failure.what));
         });

@@ -6,7 +6,7 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use cellfs_base::readable::{format_bytes, format_count};
-use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::handover::commands::{
     CutOffCommand, HandoverCommand, LeaveCommand, LossesCommand,
 };
@@ -80,13 +80,7 @@ pub(super) fn show_progress_during<T>(
 
 /// Prints what only a node has. Returns whether anything is lost with it.
 pub(super) fn print_losses(state: &StateArgs, node: Option<String>) -> CommandResult<bool> {
-    let report = match state.call(&LossesCommand { node }) {
-        Err(failure) if failure.code == CommandExitCode::Usage => {
-            print_note("Warning: the running node is too old to list the content that is lost");
-            return Ok(false);
-        }
-        report => report?,
-    };
+    let report = state.call(&LossesCommand { node })?;
     if !report.lost.is_empty() {
         let name = &report.name;
         print_note(format!(
@@ -124,10 +118,9 @@ pub(super) fn print_losses(state: &StateArgs, node: Option<String>) -> CommandRe
 }
 
 /// Prints the members that are reached only through a node. Returns whether there are any.
-pub(super) fn print_cut_off(state: &StateArgs, node: Option<String>) -> bool {
+pub(super) fn print_cut_off(state: &StateArgs, node: Option<String>) -> CommandResult<bool> {
     let subject = node.clone().unwrap_or_else(|| "this node".to_owned());
-    // A node of an earlier release does not know the question, and forwards nothing.
-    let names = state.call(&CutOffCommand { node }).unwrap_or_default();
+    let names = state.call(&CutOffCommand { node })?;
     if !names.is_empty() {
         print_note(format!(
             "Warning: the only path to {} leads through {subject}, so the cell falls apart. \
@@ -135,7 +128,7 @@ pub(super) fn print_cut_off(state: &StateArgs, node: Option<String>) -> bool {
             names.join(", ")
         ));
     }
-    !names.is_empty()
+    Ok(!names.is_empty())
 }
 
 #[derive(Debug, Args)]
@@ -212,19 +205,17 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
         require_yes(&question, "this node is still a member")?;
         force = true;
     }
-    if print_cut_off(state, None) && !force && io::stdin().is_terminal() {
+    // A node that is no member, or is broken, must still be able to go.
+    let cuts_off = print_cut_off(state, None).unwrap_or(false);
+    if cuts_off && !force && io::stdin().is_terminal() {
         require_yes("Leave anyway?", "this node is still a member")?;
     }
     if force && !is_last {
-        // A node that is no member, or is broken, must still be able to go.
         if let Err(failure) = print_losses(state, None) {
             print_note(format!(
                 "Warning: cannot list the content that is lost: {failure}"
             ));
         }
-    } else if !force {
-        // This fails on a running node of an earlier release, which would leave content behind.
-        state.call(&HandoverCommand { node: None })?;
     }
 
     if is_last && !force && args.export {
@@ -241,7 +232,7 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
 
     let state = &pin_state(dir.clone());
     let status = state.call(&StatusCommand)?;
-    // A node of an earlier release does not know the question.
+    // A node that is no member has no answer.
     let has_secret = state.call(&HasSecretCommand).unwrap_or(false);
     let is_exported = |volume: &str| {
         exported

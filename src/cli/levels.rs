@@ -121,8 +121,7 @@ fn wait_for_level(
 fn sync_cell(args: &SyncArgs, state: &StateArgs) -> CommandResult<()> {
     let mut client = state.connect()?;
     let of = resolve_subject(&mut client, args)?;
-    // A node of an older release does not know this command.
-    let hosts = client.call(&CountHostsCommand(of.clone())).unwrap_or(0);
+    let hosts = client.call(&CountHostsCommand(of.clone()))?;
     let report = wait_for_level(&mut client, args, of)?;
     if args.show.json {
         print_json(&report)?;

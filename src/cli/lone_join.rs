@@ -2,12 +2,14 @@
 
 use cellfs_base::config::NodeOptions;
 use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::StartupListener;
-use cellfs_services::lifecycle::{ChangeCellCommand, ChangeCellOutcome, FORMER_CELL_NOTE};
+use cellfs_services::lifecycle::{
+    ChangeCellCommand, ChangeCellOutcome, FORMER_CELL_NOTE, RestartCommand,
+};
 
 use super::output::print_note;
-use super::restart::replace_node;
+use super::restart::wait_for_successor;
 use super::startup_screen::StartupScreen;
 
 /// Moves a lone running node into the cell that `--join` names. Returns whether the node has moved.
@@ -28,11 +30,11 @@ pub(super) fn change_cell(options: &NodeOptions, yes: Option<String>) -> Command
                 shown = note.cloned();
                 shown.iter().for_each(print_note);
             }
-        });
+        })?;
         match outcome {
-            Ok(ChangeCellOutcome::Admitted) => break,
-            Ok(ChangeCellOutcome::Stays) => return Ok(false),
-            Ok(ChangeCellOutcome::Unconfirmed { code, failure }) => {
+            ChangeCellOutcome::Admitted => break,
+            ChangeCellOutcome::Stays => return Ok(false),
+            ChangeCellOutcome::Unconfirmed { code, failure } => {
                 match StartupScreen::new().confirm_code(&code) {
                     Some(true) => command.yes = Some(code),
                     Some(false) => {
@@ -41,20 +43,20 @@ pub(super) fn change_cell(options: &NodeOptions, yes: Option<String>) -> Command
                     None => return Err(failure),
                 }
             }
-            // A node of an earlier release does not know the command.
-            Err(failure) if failure.code == CommandExitCode::Usage => return Ok(false),
-            Err(failure) => return Err(failure),
         }
     }
 
-    let client = ControlClient::connect(&options.state)?;
-    replace_node(client, &options.state).map_err(|failure| {
-        CommandError::failed(format!(
-            "the cell has admitted this node, which cannot restart to join it: {}",
-            failure.what
-        ))
-        .hint("run `cellfs node stop`, and mount again; the node then joins without a ticket")
-    })?;
+    let program = std::env::current_exe()?;
+    let begun = ControlClient::connect(&options.state)?.call(&RestartCommand { program });
+    begun
+        .and_then(|()| wait_for_successor(&options.state))
+        .map_err(|failure| {
+            CommandError::failed(format!(
+                "the cell has admitted this node, which cannot restart to join it: {}",
+                failure.what
+            ))
+            .hint("run `cellfs node stop`, and mount again; the node then joins without a ticket")
+        })?;
     print_note(FORMER_CELL_NOTE);
     Ok(true)
 }

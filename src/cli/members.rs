@@ -1,4 +1,4 @@
-//! The commands `members`, `invite`, `tickets` and `admit`.
+//! The commands `invite`, `node list`, `node tickets` and `node admit`.
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -7,10 +7,7 @@ use cellfs_base::{duration, named_cells};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::members::commands::{
-    AdmitCommand, InviteCommand, MemberRole, MembersCommand, ReadOnlyInviteCommand,
-    WriterInviteCommand,
-};
+use cellfs_services::members::commands::{AdmitCommand, InviteCommand, MemberRole, MembersCommand};
 use cellfs_services::members::tickets::{ListTicketsCommand, RevokeTicketCommand};
 use cellfs_services::volumes::admission::describe_admission;
 use cellfs_services::volumes::commands::ListVolumesCommand;
@@ -83,11 +80,6 @@ pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
         CommandError::usage(format!("--expires {}: {why}", args.expires))
             .hint("for example: --expires 30m, --expires 24h, --expires 7d")
     })?;
-    let request = InviteCommand {
-        uses: args.uses,
-        expires_s,
-        only_token: args.token,
-    };
     let mut client = args.state.connect()?;
     if let Some(path) = &args.path {
         require_folder(&mut client, path)?;
@@ -100,17 +92,12 @@ pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
         None => MemberRole::Admin,
     };
     let opening = describe_opening(&mut client, role)?;
-    let ticket = match role {
-        MemberRole::Admin => args.state.call(&request)?,
-        MemberRole::Writer => args.state.call(&WriterInviteCommand(request))?,
-        MemberRole::Reader => {
-            let issued = args.state.call(&ReadOnlyInviteCommand(request))?;
-            let title =
-                "these members refuse connections of read-only members until they are upgraded";
-            note_names(title, &issued.outdated);
-            issued.ticket
-        }
-    };
+    let ticket = client.call(&InviteCommand {
+        role,
+        uses: args.uses,
+        expires_s,
+        only_token: args.token,
+    })?;
     print_line(ticket)?;
     print_note(opening);
     if io::stdout().is_terminal() && !args.token {
@@ -168,7 +155,7 @@ pub(super) fn tickets(args: TicketsArgs) -> CommandResult<()> {
         None => args.show.call(&ListTicketsCommand)?,
     };
     note_names(
-        "these members accept the ticket until they reconnect, or are upgraded",
+        "these members accept the ticket until they reconnect",
         &report.unreached,
     );
     args.show.print(&report, |report| {

@@ -65,8 +65,7 @@ pub(super) fn send(args: SendArgs) -> CommandResult<()> {
     if count < acks {
         let timeout = args.timeout;
         let what = format!("{count} of {acks} members confirmed within {timeout:?}");
-        let hint = "`cellfs node list` shows the connections; a connected member that never \
-                    confirms runs an older cellfs and needs an upgrade";
+        let hint = "`cellfs node list` shows the connections";
         return Err(CommandError::failed(what).hint(hint));
     }
     Ok(())

@@ -6,7 +6,6 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use cellfs_base::kernel::RestartMethod;
 use cellfs_base::mount_options::MountOptions;
 use cellfs_base::mount_table::FS_TYPE;
 use cellfs_base::{dead_mount, mount_table};
@@ -113,27 +112,6 @@ pub(super) fn remount(dir: &Path, options: MountOptions) -> CommandResult<()> {
         )),
         other => failure(&other.to_string()),
     })
-}
-
-/// Fails if the folder that a running node has just mounted lacks a safeguard. A node of an older
-/// release ignores the options that it does not know.
-pub(super) fn check_safeguards(dir: &Path, wanted: MountOptions) -> CommandResult<()> {
-    let mounted = mount_table::folder_on(dir).map_or(wanted, |mount| mount.options);
-    let missing = wanted.safeguards_missing_from(mounted).join(",");
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let shown = dir.display();
-    let name = quoted(dir);
-    let what = format!("{shown} is mounted without {missing}, because the running node is too old");
-    let hint = match RestartMethod::of_this_kernel() {
-        RestartMethod::InPlace => {
-            format!("run cellfs umount {name} and cellfs node restart, then mount again")
-        }
-        // The node may have further folders.
-        RestartMethod::StopAndStart => "run cellfs node stop, then mount again".to_owned(),
-    };
-    Err(CommandError::failed(what).hint(hint))
 }
 
 /// Validates or creates a mount point, and returns the canonical path. Leaves a dead cellfs mount in place

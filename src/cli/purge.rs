@@ -122,10 +122,8 @@ fn warn_of_replacements(report: &PurgeReport, path: Option<&VolumePath>) {
     );
     if !away.is_empty() {
         print_note(format!(
-            "Warning: the purge also removes what is written into the listed files on {} before the purge arrives there. \
-             Release 0.3.0 and earlier remove new files at {} too, so upgrade such a node before it connects.",
-            format_names(away.iter().map(|node| &node.name)),
-            purge.path
+            "Warning: the purge also removes what is written into the listed files on {} before the purge arrives there.",
+            format_names(away.iter().map(|node| &node.name))
         ));
     }
 }

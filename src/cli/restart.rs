@@ -1,5 +1,7 @@
 //! `cellfs node restart`: replaces the running node with this program, and waits for the successor.
 
+mod stop_and_start;
+
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,6 +19,7 @@ use cellfs_services::lifecycle::RestartCommand;
 
 use super::args::OutputArgs;
 use super::output::{print_json, print_line};
+use super::paths::quoted;
 
 /// Time allowed for the successor to answer.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -24,7 +27,19 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const RELOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn run(args: &OutputArgs) -> CommandResult<()> {
-    let status = replace_node(args.connect()?, &args.state.dir())?;
+    let state = args.state.dir();
+    let mut client = args.connect()?;
+    let program = std::env::current_exe()?;
+    if let Err(refusal) = client.call_in_any_protocol(&RestartCommand { program }) {
+        // The hint of another release does not lead to this program.
+        if refusal.hint.is_some() && client.other_protocol().is_none() {
+            return Err(refusal);
+        }
+        return Err(stop_and_start::add_steps(refusal, &state));
+    }
+    drop(client);
+
+    let status = wait_for_successor(&state)?;
     if args.json {
         return print_json(&status);
     }
@@ -46,21 +61,33 @@ pub(super) fn choose_method(state: &Path) -> RestartMethod {
     })
 }
 
-/// Returns whether the node that runs on `state` has the version of this program.
-pub(super) fn is_node_of_this_release(state: &Path) -> bool {
-    let status = ControlClient::connect(state).and_then(|mut client| client.call(&StatusCommand));
-    status.is_ok_and(|status| status.version == env!("CARGO_PKG_VERSION"))
+/// Returns a warning if the node does not run the program that is installed now.
+pub(super) fn describe_outdated_program(status: &NodeStatus) -> Option<String> {
+    let is_replaced = std::fs::read_link(format!("/proc/{}/exe", status.pid)).is_ok_and(|link| {
+        let path = link
+            .to_str()
+            .and_then(|link| link.strip_suffix(" (deleted)"));
+        path.is_some_and(|path| Path::new(path).is_file())
+    });
+    let own = env!("CARGO_PKG_VERSION");
+    let problem = if status.version != own {
+        format!(
+            "the node runs release {}, and this command has {own}",
+            status.version
+        )
+    } else if is_replaced {
+        "the node runs a program whose file has been replaced".to_owned()
+    } else {
+        return None;
+    };
+    let state = quoted(&status.state);
+    Some(format!(
+        "{problem}; to switch the node, run: cellfs node restart --state {state}"
+    ))
 }
 
-/// Replaces the node of `state`, to which `client` is connected, and returns the status of its successor.
-pub(super) fn replace_node(mut client: ControlClient, state: &Path) -> CommandResult<NodeStatus> {
-    let program = std::env::current_exe()?;
-    client.call(&RestartCommand { program })?;
-    drop(client);
-    wait_for_successor(state)
-}
-
-fn wait_for_successor(state: &Path) -> CommandResult<NodeStatus> {
+/// Returns the status of the node that takes over.
+pub(super) fn wait_for_successor(state: &Path) -> CommandResult<NodeStatus> {
     let began = Instant::now();
     let mut last_locked = began;
     let what = "the node ended, and the new one did not come up";
@@ -82,14 +109,10 @@ fn wait_for_successor(state: &Path) -> CommandResult<NodeStatus> {
 
 /// Fails if the next process could not listen where the settings say. `held` lists the addresses of the running node.
 pub(super) fn check_addresses(options: &NodeOptions, held: &str) -> CommandResult<()> {
-    let Ok(held) = held
-        .split(' ')
-        .map(str::parse)
-        .collect::<Result<Vec<SocketAddr>, _>>()
-    else {
-        // The node has an earlier release, whose ports cannot be told from those of other programs.
-        return Ok(());
-    };
+    let held = Vec::from_iter(
+        held.split(' ')
+            .filter_map(|address| address.parse::<SocketAddr>().ok()),
+    );
     let check = |wanted: SocketAddr, needs_udp: bool| {
         let is_own = |own: &SocketAddr| {
             let is_any = own.ip().is_unspecified() || wanted.ip().is_unspecified();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use cellfs_base::readable::format_count;
 use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::history::commands::{
     FixRevisionCommand, PreviewRestoreCommand, RestoreCommand, RestoreDeletedCommand,
 };
@@ -171,12 +171,7 @@ fn restore_after_question(
     client: &mut ControlClient,
     mut command: RestoreCommand,
 ) -> CommandResult<ChangeReport> {
-    let preview = match client.call(&PreviewRestoreCommand(command.clone())) {
-        Ok(preview) => preview,
-        // A node of an earlier release does not know the preview. The restore repeats any other mistake of usage.
-        Err(failure) if failure.code == CommandExitCode::Usage => return client.call(&command),
-        Err(failure) => return Err(failure),
-    };
+    let preview = client.call(&PreviewRestoreCommand(command.clone()))?;
     // The logs that go with a restored database are not below the path, and need no question.
     if preview.removed_paths.is_empty() {
         return client.call(&command);

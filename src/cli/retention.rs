@@ -154,17 +154,7 @@ fn describe_loss(loss: &PolicyLoss) -> Option<String> {
 
 /// Asks the user if the dry run `trial` shows a loss.
 fn confirm_loss(trial: &RetentionReport, names: &VolumeNames) -> CommandResult<()> {
-    // A node of an earlier release does not compare the policies, so all expired content counts.
-    let loss = trial.loss.unwrap_or_else(|| PolicyLoss {
-        versions: trial.expired.versions,
-        bytes: trial.expired.bytes,
-        commits: trial
-            .history
-            .as_ref()
-            .map_or(0, |history| history.expired_commits),
-        ..PolicyLoss::default()
-    });
-    let Some(loss) = describe_loss(&loss) else {
+    let Some(loss) = trial.loss.as_ref().and_then(describe_loss) else {
         return Ok(());
     };
     let question = format!(

@@ -11,7 +11,7 @@ use cellfs_services::volumes::commands::PathRequest;
 
 /// Stands for the version before the last change of a path's content.
 const PREVIOUS: &str = "previous";
-/// What every release of the node says about a word that names no state.
+/// What the node says about a word that names no state.
 const UNKNOWN_STATE: &str = "is not a time, commit, branch or tag";
 
 /// Returns whether the node has refused the name of a state.
@@ -45,16 +45,6 @@ fn has_change(entry: &LogEntry, word: &str) -> bool {
     entry.what.iter().any(|what| what == word)
 }
 
-/// Returns whether an entry of a log has left the content as the entry before it had it.
-fn keeps_content(entry: &LogEntry, earlier: &LogEntry) -> bool {
-    if entry.content.is_some() {
-        return entry.content == earlier.content;
-    }
-    // Releases before 0.4.0 do not name the content.
-    let is_metadata = |what: &String| matches!(what.as_str(), "moved" | "mode" | "owner" | "time");
-    !entry.what.is_empty() && entry.what.iter().all(is_metadata)
-}
-
 /// Returns the entries of a log directly before and after the last change of the content.
 fn pick_last_change(log: &[LogEntry]) -> Option<[&LogEntry; 2]> {
     let mut entries = log.iter().filter(|entry| !entry.id.is_empty());
@@ -64,7 +54,7 @@ fn pick_last_change(log: &[LogEntry]) -> Option<[&LogEntry; 2]> {
         if has_change(after, "restored") && has_change(before, "deleted") {
             continue;
         }
-        if !keeps_content(after, before) {
+        if after.content.is_none() || after.content != before.content {
             return Some([before, after]);
         }
         after = before;
@@ -90,13 +80,6 @@ pub(super) fn find_last_change(
     let had_other_path =
         |entry: &&LogEntry| entry.path.as_ref().is_some_and(|path| *path != of.path);
     let follows_file = [before, after].iter().any(had_other_path);
-    if follows_file && before.content.is_none() {
-        let what = format!(
-            "/{} has moved, and the running node is too old to follow it",
-            of.path
-        );
-        return Err(CommandError::failed(what).hint("run `cellfs node restart`, and try again"));
-    }
     Ok(DiffCommand {
         of,
         a: before.id.clone(),
@@ -132,7 +115,7 @@ mod tests {
             ("restored=b deleted created=a", Some(["2", "0"])),
             ("restored=b deleted edited=b created=a", Some(["3", "2"])),
             ("deleted moved=a created=a", Some(["1", "0"])),
-            ("mode edited created", Some(["2", "1"])),
+            ("mode=b edited=b created=a", Some(["2", "1"])),
             ("moved=a created=a", None),
         ] {
             let entries = parse_log(log);

@@ -17,9 +17,11 @@ use cellfs_base::{durable, mount_table};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::health::reports::NodeStatus;
+use cellfs_services::volumes::reports::MountStatus;
 use clap::Subcommand;
 
-use self::unit::{GENERATED_MARK, ServiceFolder, ServicePlan, remove_from_drop_in};
+pub(super) use self::unit::ServiceFolder;
+use self::unit::{GENERATED_MARK, ServicePlan, remove_from_drop_in};
 use super::args::StateArgs;
 use super::cells::{self, LocalCell};
 use super::config::keys::{FOLDER_KEYS, SettingKey};
@@ -213,6 +215,48 @@ impl NodeService {
     }
 }
 
+/// The service that runs a node now, whoever has written its unit.
+pub(super) struct RunningService {
+    service: NodeService,
+    /// The properties with the unit's start commands.
+    commands: String,
+}
+
+impl RunningService {
+    /// Returns the service whose main process is `pid`. A node that a job or a terminal has started has none.
+    pub(super) fn of_process(pid: u32) -> Option<Self> {
+        let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+        let group = groups.lines().find(|group| group.ends_with(".service"))?;
+        let mut service = NodeService::of(&default_state()).ok()?;
+        group.rsplit('/').next()?.clone_into(&mut service.name);
+        service.user = service.user.filter(|_| group.contains("/user@"));
+
+        let properties = "--property=MainPID,ExecStart,ExecStartPost";
+        let commands = service.control(&["show", properties, &service.name]).ok()?;
+        let is_main = commands
+            .lines()
+            .any(|line| line == format!("MainPID={pid}"));
+        is_main.then_some(Self { service, commands })
+    }
+
+    /// Returns whether a start command of the service has `dir` as an argument.
+    pub(super) fn names(&self, dir: &Path) -> bool {
+        self.commands.contains(&format!(" {} ", dir.display()))
+    }
+
+    pub(super) fn restart_command(&self) -> String {
+        let systemctl = match self.service.user {
+            Some(_) => "systemctl --user",
+            None if rustix::process::geteuid().is_root() => "systemctl",
+            None => "sudo systemctl",
+        };
+        format!(
+            "{systemctl} restart {}",
+            quoted(Path::new(&self.service.name))
+        )
+    }
+}
+
 /// Returns whether systemd manages this machine.
 pub(super) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
@@ -267,20 +311,17 @@ fn list_lasting_flags(start: &LastStart) -> CommandResult<BTreeMap<&'static str,
     Ok(flags)
 }
 
-fn make_plan(
-    status: &NodeStatus,
-    start: &LastStart,
-    service: &NodeService,
-) -> CommandResult<ServicePlan> {
+/// Returns the mounted folders with their present options.
+pub(super) fn list_folders(mounts: &[MountStatus]) -> Vec<ServiceFolder> {
     let mut folders = Vec::new();
-    for mount in &status.mounts {
+    for mount in mounts {
         // The node lists a folder for a while after a plain `umount`.
         if let Some(entry) = mount_table::folder_on(&mount.dir) {
             let mut options = entry.options;
             options.read_only |= mount.read_only;
             options.level = mount.level.unwrap_or_default();
             // Only a folder of root is open to other users without the option.
-            options.allow_other &= service.user.is_some();
+            options.allow_other &= !rustix::process::geteuid().is_root();
             folders.push(ServiceFolder {
                 dir: mount.dir.clone(),
                 volume: mount.volume.clone(),
@@ -288,7 +329,15 @@ fn make_plan(
             });
         }
     }
+    folders
+}
 
+fn make_plan(
+    status: &NodeStatus,
+    start: &LastStart,
+    service: &NodeService,
+) -> CommandResult<ServicePlan> {
+    let folders = list_folders(&status.mounts);
     let program = std::env::current_exe()?;
     let content_dir = status.content_disk.as_ref().map(|disk| disk.dir.clone());
     let working_dir = find_working_dir(start, &folders)?;

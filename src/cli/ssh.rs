@@ -8,8 +8,7 @@ use cellfs_base::text_file;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_interfaces::ssh::forced;
 use cellfs_services::tokens::ssh_keys::{
-    AddSshKeysCommand, EcdsaHostKeyCommand, HostKeyCommand, ListSshKeysCommand,
-    RemoveSshKeyCommand, SshKeyReport,
+    AddSshKeysCommand, HostKeyCommand, ListSshKeysCommand, RemoveSshKeyCommand, SshKeyReport,
 };
 use clap::{Args, Subcommand};
 
@@ -65,11 +64,7 @@ pub(super) struct HostKeyArgs {
 
 impl HostKeyArgs {
     fn print(&self, field: fn(&SshPublicKey) -> &String) -> CommandResult<()> {
-        let host_key = if self.ecdsa {
-            self.show.call(&EcdsaHostKeyCommand)?
-        } else {
-            self.show.call(&HostKeyCommand)?
-        };
+        let host_key = self.show.call(&HostKeyCommand { ecdsa: self.ecdsa })?;
         self.show
             .print(&host_key, |host_key| print_line(field(host_key)))
     }

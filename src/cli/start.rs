@@ -17,7 +17,7 @@ use cellfs_base::id::VolumeName;
 use cellfs_base::pasted;
 use cellfs_base::readable::format_names;
 use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::lock::{StateLock, StateLockError};
 use cellfs_control::readiness::{
     ReadinessReporter, ReadyInfo, StartupEvent, StartupListener, StartupPipe,
@@ -36,6 +36,7 @@ use clap::Args;
 
 use self::background::spawn_background;
 use self::plan::StartPlan;
+pub(super) use self::remount::list_former_flags;
 use super::adopt::{AdoptingFolder, AdoptionTerms, AdoptionWish};
 use super::args::StateArgs;
 use super::configuration::{NodeArgs, StartSettings};
@@ -47,7 +48,7 @@ use super::{logging, lone_join, mount_point, restart, umount};
 
 /// The flag marking a child process as the background node.
 const DETACHED: &str = "--detached";
-/// The variable that lets that child move into another cell. A flag would keep it from restarting as an earlier release.
+/// The variable that lets that child move into another cell.
 const MAY_CHANGE_CELL: &str = "CELLFS_MAY_CHANGE_CELL";
 
 /// How long a mount waits for the node that another command is starting.
@@ -190,7 +191,7 @@ fn start(
         if let Some(files) = options.tls.as_ref().filter(|files| !files.is_self_signed) {
             http::load_tls(&files.cert, &files.key)?;
         }
-        return print_raw(serde_json::json!([options.mount, options.mount.level]));
+        return print_raw(serde_json::json!(options.mount));
     }
     if takes_over() {
         // The mounts are inherited and paused, so the folder must not be accessed or mounted again.
@@ -382,17 +383,8 @@ fn reconnect_running_node(options: &NodeOptions) -> CommandResult<bool> {
         return Ok(false);
     };
     let join = options.join.clone();
-    match client.call(&ReconnectCommand { join }) {
-        Ok(notes) => notes.iter().for_each(print_note),
-        Err(failure) if failure.code == CommandExitCode::Usage => {
-            let steps = restart::choose_method(&options.state).quoted_steps();
-            print_note(format!(
-                "the running node is too old to use --join; to upgrade it, run {steps}"
-            ));
-            return Ok(false);
-        }
-        Err(failure) => return Err(failure),
-    }
+    let notes = client.call(&ReconnectCommand { join })?;
+    notes.iter().for_each(print_note);
     Ok(true)
 }
 
@@ -421,6 +413,20 @@ fn state_in_use(options: &NodeOptions) -> CommandError {
     StateLockError::InUse { dir, pid }.into()
 }
 
+fn describe_attachment(
+    dir: PathBuf,
+    volume: Option<VolumeName>,
+    node: &NodeOptions,
+) -> AttachCommand {
+    let mut options = node.mount;
+    options.read_only |= node.read_only;
+    AttachCommand {
+        dir,
+        volume,
+        options,
+    }
+}
+
 /// Asks the running node to mount an additional folder.
 fn attach_to_running(
     mut client: ControlClient,
@@ -431,14 +437,8 @@ fn attach_to_running(
     let Some(dir) = options.dir.clone() else {
         return Err(state_in_use(options));
     };
-    let ready = client.call(&AttachCommand {
-        dir: dir.clone(),
-        volume: names_volume.then(|| options.volume.clone()),
-        read_only: options.read_only,
-        options: options.mount,
-        level: options.mount.level,
-    })?;
-    mount_point::check_safeguards(&dir, options.mount)?;
+    let volume = names_volume.then(|| options.volume.clone());
+    let ready = client.call(&describe_attachment(dir, volume, options))?;
     let mounted = client.call(&DefaultBranchCommand {
         volume: names_volume.then(|| options.volume.clone()),
         branch: None,
@@ -460,8 +460,7 @@ fn report_ready(mut ready: ReadyInfo, state: &Path, caller: CommandCaller) -> Co
     if !io::stdout().is_terminal()
         && let Ok(mut client) = ControlClient::connect(state)
     {
-        // A node of an earlier release has sent its ticket unasked.
-        ready.join = ready.join.or_else(|| client.call(&MountTicketCommand).ok());
+        ready.join = client.call(&MountTicketCommand).ok();
         if ready.join.is_some() {
             opening = describe_opening(&mut client, MemberRole::Admin).ok();
         }

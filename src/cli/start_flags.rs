@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cellfs_base::config::{ConfigError, ConfigLayer, NodeOptions};
-use cellfs_base::readable::format_names;
 use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::{StartupEvent, StartupListener};
 use cellfs_control::restart::takes_over;
 use cellfs_services::health::commands::StartSettingsCommand;
@@ -16,7 +15,6 @@ use clap::ArgMatches;
 use super::config::exposure::NodeExposure;
 use super::config::last_start::{LastStart, SettingSources};
 use super::config::stored::StoredSettings;
-use super::output::print_note;
 
 /// What a start stores once it has succeeded: the flags that later starts take, and the record of the start.
 #[derive(Clone, Debug)]
@@ -136,16 +134,7 @@ pub(super) fn refuse_ignored(
     if given.is_empty() {
         return Ok(());
     }
-    let running = match client.call(&StartSettingsCommand) {
-        Err(failure) if failure.code == CommandExitCode::Usage => {
-            let flags = format_names(given.keys());
-            print_note(format!(
-                "The running node keeps its own values for {flags}."
-            ));
-            return Ok(());
-        }
-        running => running?,
-    };
+    let running = client.call(&StartSettingsCommand)?;
     let differs = |flag: &&String| running.get(*flag) != given.get(*flag);
     let flags: Vec<_> = given.keys().filter(differs).map(String::as_str).collect();
     if flags.is_empty() {

@@ -5,20 +5,17 @@ mod follow;
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use cellfs_base::clock;
 use cellfs_base::jobs::JobReport;
-use cellfs_base::kernel::RestartMethod;
 use cellfs_base::readable::{format_bytes, format_count, format_names};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_services::handover::reports::HealthColor;
 use cellfs_services::health::commands::{
-    HealthCommand, OverviewCommand, StatusCommand, TrafficCommand, VerdictAge,
+    HealthCommand, OverviewCommand, StatusCommand, VerdictAge,
 };
 use cellfs_services::health::reports::{
     DepartureVerdict, HealthReport, NodeOverview, NodeStatus, TrafficReport, VolumeStatus,
 };
-use cellfs_services::health::summary::summarize;
 use cellfs_services::history::commands::ConflictsCommand;
 use cellfs_services::replication::reports::{PeerState, PeerStatus};
 use clap::Args;
@@ -32,6 +29,7 @@ use super::output::{
     TextTable, Tone, format_time, or_text, print_json, print_json_list, print_line, short_id,
 };
 use super::paths::quoted;
+use super::restart::describe_outdated_program;
 use super::startup_screen::describe_fetch;
 use super::traffic::{describe_backlogs, describe_limits};
 use super::volumes::VolumeNames;
@@ -78,7 +76,9 @@ pub(super) fn run(args: &StatusArgs) -> CommandResult<()> {
     }
     let others = summary::list_others(&args.show.state.dir());
     if args.show.json {
-        let mut value = json!(client.call(&StatusCommand)?);
+        let mut status = client.call(&StatusCommand)?;
+        status.warnings.extend(describe_outdated_program(&status));
+        let mut value = json!(status);
         if !others.is_empty() {
             value["other_cells"] = json!(others);
         }
@@ -120,14 +120,10 @@ pub(super) fn ask_for_overview(
         counts_conflicts: false,
         age,
     };
-    if let Ok(overview) = client.call(&command) {
-        return Ok(overview);
-    }
-    // A node of an earlier release does not know that command, and may not know the next one.
-    let traffic = client.call(&TrafficCommand::Progress).unwrap_or_default();
-    let status = client.call(&StatusCommand)?;
-    let now = clock::now_ms() / 1000;
-    Ok(summarize(status, traffic, DepartureVerdict::Checking, now))
+    let mut overview = client.call(&command)?;
+    let outdated = describe_outdated_program(&overview.status);
+    overview.status.warnings.extend(outdated);
+    Ok(overview)
 }
 
 /// Names what the connected nodes lack and are not fetching.
@@ -386,12 +382,6 @@ pub(super) fn describe_path(peer: &PeerStatus, all: &[PeerStatus]) -> Option<Str
 }
 
 fn print_jobs(jobs: &[JobReport], json: bool) -> CommandResult<()> {
-    // Every node that reports its jobs has some.
-    if jobs.is_empty() {
-        let failure = CommandError::usage("the running node is too old to report its jobs");
-        let steps = RestartMethod::of_this_kernel().steps();
-        return Err(failure.hint(format!("upgrade it to this program: {steps}")));
-    }
     if json {
         return print_json_list("jobs", jobs);
     }

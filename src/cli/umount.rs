@@ -135,7 +135,9 @@ pub(super) fn pin_state(dir: PathBuf) -> StateArgs {
 }
 
 pub(super) fn stop(state: &StateArgs) -> CommandResult<()> {
-    stop_node(state, |client| client.call(&ShutdownCommand))
+    stop_node(state, |client| {
+        client.call_in_any_protocol(&ShutdownCommand)
+    })
 }
 
 /// Makes a request that stops the node, and waits until the node's process has ended.

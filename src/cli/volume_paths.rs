@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::volumes::commands::{PathRequest, StoredPathCommand};
 use cellfs_services::volumes::reports::MountStatus;
@@ -126,12 +126,7 @@ pub(super) fn resolve_path(
     let volume = mounted.or(named);
     let mut request = PathRequest { volume, path };
     if is_in_folder && request.path.as_bytes().starts_with(b".Trash") {
-        match client.call(&StoredPathCommand(request.clone())) {
-            Ok(stored) => request.path = stored,
-            // A node that does not know the command shows every trash under its stored name.
-            Err(failure) if failure.code == CommandExitCode::Usage => {}
-            Err(failure) => return Err(failure),
-        }
+        request.path = client.call(&StoredPathCommand(request.clone()))?;
     }
     Ok(request)
 }

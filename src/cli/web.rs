@@ -66,7 +66,7 @@ pub(super) fn run(args: &WebArgs) -> CommandResult<()> {
     Ok(())
 }
 
-/// Warns if the node would refuse a link with this host. An older node does not tell.
+/// Warns if the node would refuse a link with this host.
 pub(super) fn warn_if_refused(state: &StateArgs, host: Option<String>) -> Option<LinkReach> {
     let reach = state.call(&ReachCommand { host }).ok()?;
     if let (LinkAudience::Nobody, Some(advice)) = (reach.audience, &reach.advice) {

@@ -1,4 +1,6 @@
 //! The blocking client for the control socket. Commands have no async runtime.
+//!
+//! Each request names its protocol, and a node of another protocol refuses it before it does anything.
 
 use std::io::ErrorKind::{ConnectionRefused, NotADirectory, NotFound};
 use std::io::{self, BufReader, Read, Write};
@@ -6,22 +8,33 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cellfs_base::container;
+use cellfs_base::path::quote_for_shell;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::byte_stream::{self, StreamCopyError};
 use crate::command::{Command, WithDownload, WithProgress, WithUpload};
 use crate::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::lines::{self, LINE_BYTES_MAX, ProgressUpdate};
+use crate::lines::{self, AnswerLine, LINE_BYTES_MAX, PROTOCOL_VERSION, ProgressUpdate};
 use crate::watched_stream::WatchedStream;
 
 /// The longest silence of a node that runs, unless the command has [`Command::NO_TIMEOUT`].
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// No node knows this command, but its refusal names the node's protocol.
+#[derive(Serialize, Deserialize)]
+struct ProtocolProbe;
+crate::command!(ProtocolProbe, "protocol" => ());
 
 /// A connection to the node of a state directory.
 #[derive(Debug)]
 pub struct ControlClient {
     state: PathBuf,
     stream: BufReader<WatchedStream>,
+    /// The protocol of the requests.
+    protocol: u32,
+    /// The protocol of the node, once it has answered.
+    node_protocol: Option<u32>,
 }
 
 impl ControlClient {
@@ -53,6 +66,8 @@ impl ControlClient {
             Ok(stream) => Ok(Some(Self {
                 state: state.to_owned(),
                 stream: BufReader::new(stream),
+                protocol: PROTOCOL_VERSION,
+                node_protocol: None,
             })),
             Err(e) if matches!(e.kind(), NotFound | ConnectionRefused | NotADirectory) => Ok(None),
             Err(e) => {
@@ -70,6 +85,30 @@ impl ControlClient {
     pub fn call<C: Command<Stream = ()>>(&mut self, command: &C) -> CommandResult<C::Answer> {
         self.send(command)?;
         self.read_answer()
+    }
+
+    /// Like [`Self::call`], but repeats the command in the node's protocol if that is another. Only the commands that
+    /// stop and replace a node may use this, and their lines never change.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub fn call_in_any_protocol<C: Command<Stream = ()>>(
+        &mut self,
+        command: &C,
+    ) -> CommandResult<C::Answer> {
+        let answer = self.call(command);
+        let Some(protocol) = self.other_protocol() else {
+            return answer;
+        };
+        let mut client = Self::connect(&self.state)?;
+        client.protocol = protocol;
+        client.call(command)
+    }
+
+    /// Returns the protocol of the node, if an answer has shown that it is not the one of the requests.
+    #[must_use]
+    pub fn other_protocol(&self) -> Option<u32> {
+        self.node_protocol.filter(|node| *node != self.protocol)
     }
 
     /// Like [`Self::call`], and passes the node's progress to `show` every second.
@@ -99,6 +138,14 @@ impl ControlClient {
         command: &C,
         from: &mut dyn Read,
     ) -> CommandResult<C::Answer> {
+        // A node of another protocol may take the content for requests.
+        if self.node_protocol != Some(self.protocol)
+            && let Err(failure) = self.call(&ProtocolProbe)
+            && self.node_protocol != Some(self.protocol)
+        {
+            return Err(failure);
+        }
+
         self.send(command)?;
         match byte_stream::send_file(from, self.stream.get_mut()) {
             Ok(()) => self.read_answer(),
@@ -131,7 +178,7 @@ impl ControlClient {
     }
 
     fn send<C: Command>(&mut self, command: &C) -> CommandResult<()> {
-        let line = lines::encode_request(command)?;
+        let line = lines::encode_request(command, self.protocol)?;
         let stream = self.stream.get_mut();
         stream.silence_max = (!C::NO_TIMEOUT).then_some(RESPONSE_TIMEOUT);
         let sent = stream.write_all(&line);
@@ -139,11 +186,22 @@ impl ControlClient {
     }
 
     fn read_answer<T: DeserializeOwned>(&mut self) -> CommandResult<T> {
-        match lines::read_line(&mut self.stream, LINE_BYTES_MAX) {
-            Ok(line) if line.ends_with(b"\n") => lines::decode_answer(&line),
-            Ok(_) => Err(self.no_response_error(&io::ErrorKind::UnexpectedEof.into())),
-            Err(e) => Err(self.no_response_error(&e)),
+        let answer = match lines::read_line(&mut self.stream, LINE_BYTES_MAX) {
+            Ok(line) if line.ends_with(b"\n") => AnswerLine::parse(&line)?,
+            Ok(_) => return Err(self.no_response_error(&io::ErrorKind::UnexpectedEof.into())),
+            Err(e) => return Err(self.no_response_error(&e)),
+        };
+        self.node_protocol = Some(answer.v);
+        // A later node says itself which program to use.
+        if answer.v < self.protocol {
+            let state = quote_for_shell(&self.state);
+            let what =
+                format!("the node on state {state} runs an earlier release than this command");
+            let hint =
+                format!("to switch it to this program, run: cellfs node restart --state {state}");
+            return Err(CommandError::failed(what).hint(hint));
         }
+        answer.into_result()
     }
 
     fn no_response_error(&self, e: &io::Error) -> CommandError {

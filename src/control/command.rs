@@ -1,8 +1,8 @@
 //! What a command is: a type with a name on the wire and a typed answer.
 //!
 //! A service declares its commands with `command!` and adds their handlers to the
-//! [`CommandTable`](crate::table::CommandTable). Invariant: names and fields are part of control
-//! protocol 1, so a released one never changes, and a new field has a default.
+//! [`CommandTable`](crate::table::CommandTable). Invariant: a release that changes a name or a field raises
+//! [`PROTOCOL_VERSION`](crate::PROTOCOL_VERSION).
 
 use std::marker::PhantomData;
 

@@ -1,8 +1,9 @@
 //! The JSON lines of the control protocol, in both directions.
+//!
+//! Invariant: every line has the field `v`, and the fields `op`, `ok` and `error` are the same in every protocol.
 
 use std::io::{self, BufRead, Read};
 
-use cellfs_base::kernel::RestartMethod;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -10,13 +11,10 @@ use serde_json::{Map, Value};
 use crate::command::Command;
 use crate::failure::{CommandError, CommandResult};
 
-/// Version of the request and answer lines.
-pub const PROTOCOL_VERSION: u32 = 1;
+/// The control protocol. It rises with each release that changes a command or an answer.
+pub const PROTOCOL_VERSION: u32 = 2;
 /// Longest request or answer, in bytes.
 pub(crate) const LINE_BYTES_MAX: usize = 1 << 20;
-
-/// Released clients recognize a node that is too old for a command by these words.
-const UNKNOWN_COMMAND: &str = "this node knows: unknown variant";
 
 #[derive(Serialize, Deserialize)]
 struct RequestLine<F> {
@@ -29,8 +27,9 @@ struct RequestLine<F> {
 }
 
 #[derive(Serialize, Deserialize)]
-struct AnswerLine {
-    v: u32,
+pub(crate) struct AnswerLine {
+    /// The protocol of the node.
+    pub(crate) v: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     ok: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -53,10 +52,10 @@ pub(crate) fn read_line(from: &mut impl BufRead, bytes_max: usize) -> io::Result
     Ok(line)
 }
 
-pub(crate) fn encode_request<C: Command>(command: &C) -> CommandResult<Vec<u8>> {
+pub(crate) fn encode_request<C: Command>(command: &C, protocol: u32) -> CommandResult<Vec<u8>> {
     let mut words = C::NAME.split(' ').map(str::to_owned);
     let line = RequestLine {
-        v: PROTOCOL_VERSION,
+        v: protocol,
         op: words.next().unwrap_or_default(),
         action: words.next(),
         fields: command,
@@ -72,7 +71,7 @@ pub(crate) fn encode_request<C: Command>(command: &C) -> CommandResult<Vec<u8>> 
 
 /// Returns the name and the fields of the command in a request line.
 pub(crate) fn split_request(line: &[u8]) -> CommandResult<(String, Value)> {
-    /// Parses only the version, to distinguish a newer request from garbage.
+    /// Parses only the version, to distinguish another protocol from garbage.
     #[derive(Deserialize)]
     struct VersionProbe {
         v: u32,
@@ -80,10 +79,13 @@ pub(crate) fn split_request(line: &[u8]) -> CommandResult<(String, Value)> {
     let VersionProbe { v } = serde_json::from_slice(line)
         .map_err(|e| CommandError::usage(format!("not a request: {e}")))?;
     if v != PROTOCOL_VERSION {
-        let what =
-            format!("the command speaks control protocol {v}, the node speaks {PROTOCOL_VERSION}");
-        let hint = "use the cellfs that the node was started with, or restart the node";
-        return Err(CommandError::failed(what).hint(hint));
+        let what = format!(
+            "the node runs another release than this command: it speaks control protocol {PROTOCOL_VERSION}, not {v}"
+        );
+        let release = env!("CARGO_PKG_VERSION");
+        return Err(
+            CommandError::failed(what).hint(format!("run the command with cellfs {release}"))
+        );
     }
 
     let line: RequestLine<Map<_, _>> = serde_json::from_slice(line).map_err(malformed_request)?;
@@ -105,7 +107,7 @@ fn malformed_request(error: serde_json::Error) -> CommandError {
 }
 
 pub(crate) fn unknown_command(name: &str) -> CommandError {
-    CommandError::usage(format!("not a request that {UNKNOWN_COMMAND} `{name:.80}`"))
+    CommandError::usage(format!("not a request that this node knows: `{name:.80}`"))
 }
 
 /// Encodes an answer or an error. An answer that does not fit a line becomes an error.
@@ -128,19 +130,19 @@ fn encode_value(answer: CommandResult<Value>) -> Vec<u8> {
     bytes
 }
 
-pub(crate) fn decode_answer<T: DeserializeOwned>(line: &[u8]) -> CommandResult<T> {
-    let line: AnswerLine = serde_json::from_slice(line)
-        .map_err(|e| CommandError::failed(format!("the node's response is malformed: {e}")))?;
-    match line.error {
-        Some(failure) if failure.what.contains(UNKNOWN_COMMAND) => {
-            let failure = CommandError::usage("the running node is too old for this command");
-            let steps = RestartMethod::of_this_kernel().steps();
-            Err(failure.hint(format!("upgrade it to this program: {steps}")))
-        }
-        Some(failure) => Err(failure),
-        None => serde_json::from_value(line.ok.unwrap_or_default()).map_err(|e| {
-            let what = format!("the node's response has an incompatible version: {e}");
-            CommandError::failed(what)
-        }),
+impl AnswerLine {
+    pub(crate) fn parse(line: &[u8]) -> CommandResult<Self> {
+        serde_json::from_slice(line).map_err(malformed_answer)
     }
+
+    pub(crate) fn into_result<T: DeserializeOwned>(self) -> CommandResult<T> {
+        match self.error {
+            Some(failure) => Err(failure),
+            None => serde_json::from_value(self.ok.unwrap_or_default()).map_err(malformed_answer),
+        }
+    }
+}
+
+fn malformed_answer(error: serde_json::Error) -> CommandError {
+    CommandError::failed(format!("the node's response is malformed: {error}"))
 }

@@ -36,7 +36,6 @@ pub struct SyncProgress {
     /// Bytes received.
     pub bytes_done: u64,
     /// The serving node's id.
-    #[serde(default)]
     pub from: String,
 }
 

@@ -12,6 +12,6 @@ pub fn takes_over() -> bool {
 }
 
 /// The environment variable that makes `mount` and `serve` only check their settings, and print the
-/// mount options and the level as JSON. The value lists the TCP addresses that the node holds, with
-/// spaces between them. Earlier releases give no address.
+/// mount options as JSON. The value lists the TCP addresses that the node holds, with
+/// spaces between them.
 pub const CHECKS_SETTINGS: &str = "CELLFS_CHECKS_SETTINGS";

@@ -27,7 +27,7 @@ use tracing::Instrument;
 use crate::byte_stream::{self, ByteStream, ControlFrameReader};
 use crate::command::{Command, WithDownload, WithProgress, WithUpload};
 use crate::failure::{CommandError, CommandResult};
-use crate::lines::{self, ProgressUpdate};
+use crate::lines::{self, AnswerLine, PROTOCOL_VERSION, ProgressUpdate};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -228,12 +228,12 @@ impl CommandTable {
         self: &Arc<Self>,
         command: C,
     ) -> CommandResult<C::Answer> {
-        let request = lines::encode_request(&command)?;
+        let request = lines::encode_request(&command, PROTOCOL_VERSION)?;
         let answer = Arc::clone(self).exchange_lines(request).await?;
         if answer.is_empty() {
             return Err(CommandError::bug(format!("`{}` gave no answer", C::NAME)));
         }
-        lines::decode_answer(&answer)
+        AnswerLine::parse(&answer)?.into_result()
     }
 
     async fn exchange_lines(self: Arc<Self>, request: Vec<u8>) -> io::Result<Vec<u8>> {
@@ -247,21 +247,24 @@ impl CommandTable {
 
     /// Runs the command of a request line, and answers it.
     pub(crate) async fn serve(&self, line: &[u8], to: &mut ControlConnection) -> io::Result<()> {
-        let failure = match lines::split_request(line) {
-            Ok((name, mut fields)) => match self.handlers.get(name.as_str()) {
-                Some(handler) => {
-                    self.resolve_volumes(&mut fields);
-                    let _unanswered = handler.ends_node.then(|| self.final_answers.token());
-                    let span = operation_span!("command", name);
-                    let sent = (handler.run)(fields, to).instrument(span.clone()).await;
-                    tracing::debug!(target: tasks::OPERATION_TARGET, parent: &span, "ended");
-                    return sent;
-                }
-                None => lines::unknown_command(&name),
-            },
-            Err(failure) => failure,
+        let (name, mut fields) = match lines::split_request(line) {
+            Ok(request) => request,
+            Err(failure) => {
+                send_answer::<()>(to, Err(failure)).await?;
+                // An upload may follow, and would be read as requests.
+                return Err(io::Error::other("the client speaks another protocol"));
+            }
         };
-        send_answer::<()>(to, Err(failure)).await
+        let Some(handler) = self.handlers.get(name.as_str()) else {
+            return send_answer::<()>(to, Err(lines::unknown_command(&name))).await;
+        };
+
+        self.resolve_volumes(&mut fields);
+        let _unanswered = handler.ends_node.then(|| self.final_answers.token());
+        let span = operation_span!("command", name);
+        let sent = (handler.run)(fields, to).instrument(span.clone()).await;
+        tracing::debug!(target: tasks::OPERATION_TARGET, parent: &span, "ended");
+        sent
     }
 }
 

@@ -1,7 +1,7 @@
 //! The client's end of the control socket, which notices a node that has frozen.
 //!
 //! A command may be silent for as long as its work takes. During a silence, the stream therefore opens
-//! a second connection and sends nothing. A running node of any release closes that one at once.
+//! a second connection and sends nothing. A running node closes that one at once.
 
 use std::io::ErrorKind::{TimedOut, WouldBlock};
 use std::io::{self, Read, Write};

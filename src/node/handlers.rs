@@ -98,15 +98,13 @@ impl NodeInner {
             .unwrap_or_else(|| self.cell.volumes.default_id());
         let dir = command.dir.clone();
         let name = volume.clone();
-        let mut options = command.options;
-        options.read_only |= command.read_only;
+        let options = command.options;
         if self.cell.options.backups.is_some() && !options.read_only {
             return Err(
                 CommandError::refused("a node that keeps backups has no writable folder")
                     .hint("add --read-only"),
             );
         }
-        options.level = command.level;
         self.blocking(move |n| n.mount(&dir, &name, options))
             .await?;
         if self.cell.members.has_connected_peers() {

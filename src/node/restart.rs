@@ -14,26 +14,19 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::time::Duration;
 
 use cellfs_base::config::NodeOptions;
-use cellfs_base::encoding::{DecodeError, EncodeError};
 use cellfs_base::format::RESTART_STATE;
 use cellfs_base::id::VolumeName;
 use cellfs_base::mount_options::MountOptions;
 use cellfs_base::sync::lock;
 use cellfs_base::sys;
-use cellfs_base::volume_limits::VolumeLimits;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::restart::{CHECKS_SETTINGS, TAKES_OVER};
 use cellfs_interfaces::fuse::{FuseMount, MountRestartState, devices};
-use cellfs_services::copies::keep::rules::PinRules;
-use cellfs_services::copies::promises::book::PromiseBook;
 use cellfs_services::retention::clocks::SaveOccasion;
 use cellfs_services::volumes::MountedFolders as _;
-use cellfs_services::volumes::content_disk::ContentDisk;
-use cellfs_volume::Volume;
 use cellfs_volume::recovery::restart::FrozenVolume;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -53,33 +46,6 @@ struct NodeRestartState {
     mounts: Vec<(VolumeName, MountRestartState)>,
     /// Every FUSE descriptor, since any descriptor may have unanswered requests, and the covered directories.
     devices: Vec<RawFd>,
-}
-
-impl NodeRestartState {
-    /// Appends the mounts' levels, locks and covered directories to the record. An older release ignores the extra bytes.
-    fn encode(&self) -> Result<Vec<u8>, EncodeError> {
-        let levels: Vec<_> = self.mounts.iter().map(|(_, m)| m.options.level).collect();
-        let locks: Vec<_> = self.mounts.iter().map(|(_, m)| &m.locks).collect();
-        let covered: Vec<_> = self.mounts.iter().map(|(_, m)| m.covered).collect();
-        postcard::to_vec(&(self, levels, locks, covered))
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (mut record, rest) = postcard::take_from_bytes::<Self>(bytes)?;
-        let (levels, rest): (Vec<_>, _) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let (locks, rest): (Vec<_>, _) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let covered: Vec<_> = postcard::from_bytes(rest).unwrap_or_default();
-        for ((_, mount), covered) in record.mounts.iter_mut().zip(covered) {
-            mount.covered = covered;
-        }
-        for ((_, mount), locks) in record.mounts.iter_mut().zip(locks) {
-            mount.locks = locks;
-        }
-        for ((_, mount), level) in record.mounts.iter_mut().zip(levels) {
-            mount.options.level = level;
-        }
-        Ok(record)
-    }
 }
 
 /// A prepared restart. The volumes stay frozen until the value is dropped.
@@ -120,7 +86,9 @@ impl InheritedState {
         }
 
         let record = bytes.map_err(|e| e.to_string());
-        let record = record.and_then(|b| NodeRestartState::decode(&b).map_err(|e| e.to_string()));
+        let record = record.and_then(|bytes| {
+            postcard::from_bytes::<NodeRestartState>(&bytes).map_err(|e| e.to_string())
+        });
         match record {
             Ok(r) => {
                 if options.listen.port() == 0 {
@@ -151,15 +119,10 @@ pub(super) fn ending_error() -> CommandError {
         .hint("see whether it runs with cellfs status, then repeat the command")
 }
 
-/// Checks that `program` supports the current restart format. Returns its `version --json`.
-fn ask_version(program: &Path) -> CommandResult<Value> {
+/// Checks that `program` has the same restart format.
+fn check_format(program: &Path) -> CommandResult<()> {
     let name = program.display();
-    let cannot = |why: String| {
-        CommandError::failed(format!("{name} cannot take over: {why}")).hint(
-            "stop this node and start the new version; programs lose their open files: cellfs \
-             umount --all",
-        )
-    };
+    let cannot = |why: String| CommandError::failed(format!("{name} cannot take over: {why}"));
     let out = Command::new(program)
         .args(["version", "--json"])
         .output()
@@ -169,7 +132,7 @@ fn ask_version(program: &Path) -> CommandResult<Value> {
     if said["disk"]["handed"] != RESTART_STATE {
         return Err(cannot("its handover format is incompatible".to_owned()));
     }
-    Ok(said)
+    Ok(())
 }
 
 /// Lets `program` read the settings now. After the exec, a wrong one would leave the folders dead.
@@ -194,101 +157,25 @@ fn check_settings(program: &Path, options: &NodeOptions, has_mounts: bool) -> Co
         );
     }
 
-    let (mount, level): (MountOptions, _) =
-        serde_json::from_slice(&output.stdout).map_err(CommandError::bug)?;
-    if has_mounts && (MountOptions { level, ..mount }) != options.mount {
+    let mount: MountOptions = serde_json::from_slice(&output.stdout).map_err(CommandError::bug)?;
+    if has_mounts && mount != options.mount {
         let what =
             "the node keeps running: a restart cannot change the options of a mounted folder";
         return Err(CommandError::usage(what)
-            .hint("undo the change of `options`, or run cellfs umount --all and mount again"));
+            .hint("undo the change of `options`, or run cellfs node stop and mount again"));
     }
     Ok(())
 }
 
-/// Refuses a program that would fail on a state file after the exec, and names every such file.
-fn check_state_files(
-    program: &Path,
-    formats: &Value,
-    state: &Path,
-    volumes: &[PathBuf],
-) -> CommandResult<()> {
-    let known = |name: &str| formats[name].as_u64().unwrap_or(0);
-    let mut files: Vec<_> = volumes
-        .iter()
-        .map(|volume| PinRules::path_in(volume))
-        .collect();
-    files.retain(|file| !PinRules::is_readable_by(known("pins"), file));
-    let promises = PromiseBook::path_in(state);
-    let stored = std::fs::read(&promises).unwrap_or_default();
-    if stored
-        .first()
-        .is_some_and(|version| u64::from(*version) > known("promises"))
-    {
-        files.push(promises);
-    }
-    if files.is_empty() {
-        return Ok(());
-    }
-
-    let files: Vec<_> = files
-        .iter()
-        .map(|file| file.display().to_string())
-        .collect();
-    let name = program.display();
-    let files = files.join(" and ");
-    let what = format!("{name} cannot take over: it is too old to read {files}");
-    Err(CommandError::failed(what).hint(format!(
-        "while no other node drops a copy or leaves, stop this node, remove {files}, start the \
-         older version, and repeat each `cellfs copies pin` and `cellfs copies drop`; programs lose their open \
-         files: cellfs umount --all"
-    )))
-}
-
 impl NodeInner {
-    /// Refuses a program that would miss this node's content, or ignore a quota or a protection.
-    fn check_storage_features(&self, program: &Path, formats: &Value) -> CommandResult<()> {
-        if !formats["content-dir"].is_null() {
-            return Ok(());
-        }
-        let is_limited =
-            |volume: &Arc<Volume>| volume.limits().current() != VolumeLimits::default();
-        let (feature, hint) = if ContentDisk(&self.cell.options.state).status().is_some() {
-            ("a second disk", "use release 0.2.0 or later on this node")
-        } else if self.cell.volumes.all().iter().any(is_limited) {
-            (
-                "quotas and protected volumes",
-                "first run cellfs volume quota none and cellfs volume protect --off for each volume",
-            )
-        } else {
-            return Ok(());
-        };
-        let name = program.display();
-        let what = format!("{name} cannot take over: it is too old for {feature}");
-        Err(CommandError::failed(what).hint(hint))
-    }
-
     /// Pauses the mounts, freezes the volumes and writes the restart state. Blocking.
+    ///
+    /// A refusal has no hint if only a stop and a new start help. The command then lists those steps.
     pub(super) fn prepare_restart(&self, program: PathBuf) -> CommandResult<()> {
-        let version = ask_version(&program)?;
-        self.check_storage_features(&program, &version["disk"])?;
-        if version["checks_settings"] == true {
-            check_settings(
-                &program,
-                &self.cell.options,
-                !self.folders.list().is_empty(),
-            )?;
-        }
+        check_format(&program)?;
+        let has_mounts = !self.folders.list().is_empty();
+        check_settings(&program, &self.cell.options, has_mounts)?;
 
-        let check_files = || {
-            self.rule_switch.check_program(&program, &version["disk"])?;
-            let volumes = self.cell.volumes.all();
-            let dirs: Vec<_> = volumes
-                .iter()
-                .map(|volume| volume.dir().to_owned())
-                .collect();
-            check_state_files(&program, &version["disk"], &self.cell.options.state, &dirs)
-        };
-        check_files()?;
         self.folders.prune_dead_mounts();
         let mounts = lock(&self.folders.mounts);
         // Checked under the lock, because a concurrent restart holds the lock until it has succeeded.
@@ -298,26 +185,6 @@ impl NodeInner {
         if !mounts.iter().all(FuseMount::can_be_handed_over) {
             return Err(CommandError::failed(
                 "this kernel cannot keep folders mounted during a restart: Linux 6.9 is required",
-            )
-            .hint("programs lose their open files: cellfs umount --all, then mount again"));
-        }
-
-        // An older release would answer every lock with "not implemented", and write without a lease.
-        let has_ordered = self
-            .cell
-            .volumes
-            .all()
-            .iter()
-            .any(|volume| !volume.ordered().directories().is_empty());
-        if version["disk"]["ordering"].is_null()
-            && (has_ordered || mounts.iter().any(FuseMount::sees_locks))
-        {
-            let what = format!(
-                "{} cannot take over: it is too old to keep locks and ordered directories",
-                program.display()
-            );
-            return Err(CommandError::failed(what).hint(
-                "end all ordering with cellfs order --off; then stop this node with cellfs umount --all, and start the older version",
             ));
         }
 
@@ -346,8 +213,6 @@ impl NodeInner {
 
         self.retention.clocks.save_times(SaveOccasion::Shutdown);
 
-        // Pausing can take long, and a promise or a pin made meanwhile converts its file.
-        check_files()?;
         let mut pending = lock(&self.pending_restart);
         if self.cell.stop.is_cancelled() {
             return Err(ending_error());
@@ -355,9 +220,6 @@ impl NodeInner {
 
         let failed =
             |e: std::io::Error| CommandError::failed(format!("cannot prepare the handover: {e}"));
-        if version["disk"]["state-text"].is_null() {
-            super::state_check::make_texts_bare(&self.cell.options.state).map_err(failed)?;
-        }
         let mut devices = devices().map_err(failed)?;
         let mut covered = Vec::new();
         let mut handed = Vec::new();
@@ -384,7 +246,7 @@ impl NodeInner {
             mounts: handed,
             devices: devices.clone(),
         };
-        let bytes = record.encode().map_err(CommandError::bug)?;
+        let bytes = postcard::to_vec(&record).map_err(CommandError::bug)?;
         std::fs::write(self.cell.options.state.join(RESTART_FILE), bytes).map_err(failed)?;
         // The restart state is complete: keep the mounts paused when the guard drops.
         paused.0.clear();
@@ -419,11 +281,7 @@ impl NodeInner {
             let done = volume
                 .and_then(|v| FuseMount::take_over(v, id, &handed, device, covered, read_only));
             match done {
-                Ok(m) => {
-                    // An earlier release has remembered no folder.
-                    self.remember_folder(m.dir(), m.volume().name(), handed.options);
-                    self.folders.insert(m);
-                }
+                Ok(m) => self.folders.insert(m),
                 Err(e) => {
                     tracing::error!(dir = %handed.dir.display(), error = %e.what, "cannot take over a mount");
                 }
@@ -454,29 +312,4 @@ pub(super) fn exec_successor(next: &PendingRestart, options: &NodeOptions) -> Co
         .env(TAKES_OVER, std::process::id().to_string())
         .exec();
     CommandError::failed(format!("{}: {error}", next.program.display()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_older_program_is_refused_with_all_files_that_it_cannot_read() {
-        let dir = tempfile::tempdir().unwrap();
-        let state = dir.path();
-        let volumes = [dir.path().to_owned()];
-        let check = |format: u8| {
-            let formats = serde_json::json!({"promises": format, "pins": format});
-            check_state_files(Path::new("cellfs"), &formats, state, &volumes)
-        };
-        assert!(check(1).is_ok());
-        std::fs::write(PromiseBook::path_in(state), [1, 0]).unwrap();
-        assert!(check(1).is_ok());
-        std::fs::write(PromiseBook::path_in(state), [2, 0]).unwrap();
-        assert!(check(1).unwrap_err().what.ends_with("/promises"));
-        std::fs::write(PinRules::path_in(state), [2, 0]).unwrap();
-        let hint = check(1).unwrap_err().hint.unwrap();
-        assert!(hint.contains("/pins and ") && hint.contains("/promises, start"));
-        assert!(check(2).is_ok());
-    }
 }

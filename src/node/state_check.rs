@@ -11,7 +11,7 @@ use cellfs_base::damage_notes::DamageNotes;
 use cellfs_base::jobs::{self, Jobs};
 use cellfs_base::state_origin::StateOrigin;
 use cellfs_base::stop_record::StopRecord;
-use cellfs_base::{durable, state_text, tasks};
+use cellfs_base::{durable, tasks};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::members::standing::NodeStanding;
 use cellfs_services::ordering::{distrust_log, replace_lost_log};
@@ -20,8 +20,8 @@ use cellfs_services::volumes::syncthing;
 use cellfs_volume::removal::repair_shallow_file;
 use cellfs_volume::state_files::expected::{self, LostFile, NodeActivity};
 use cellfs_volume::state_files::{
-    DamageAnswer, DeclaredFile, JOURNALS, LossAnswer, SHALLOW_COMMITS, STATE_FILES, StoredFormat,
-    VOTER_LOGS, VOTER_SNAPSHOTS, list_paths,
+    DamageAnswer, DeclaredFile, JOURNALS, LossAnswer, SHALLOW_COMMITS, STATE_FILES, VOTER_LOGS,
+    VOTER_SNAPSHOTS, list_paths,
 };
 
 /// The time after which a new file is in the list of expected files.
@@ -143,17 +143,6 @@ pub(super) fn record_failure(state: &Path, failure: &CommandError) {
     if let Err(error) = expected::write(state, &paths) {
         tracing::warn!(%error, "cannot list the state files, so the next start may not notice a lost one");
     }
-}
-
-/// Gives the files with text the form that releases before 0.3.0 read. Blocking.
-pub(super) fn make_texts_bare(state: &Path) -> io::Result<()> {
-    // A file with an empty text is removed.
-    expected::remove(state)?;
-    let texts = STATE_FILES
-        .iter()
-        .filter(|file| file.format == StoredFormat::Text);
-    let mut paths = texts.flat_map(|file| file.list_in(state));
-    paths.try_for_each(|path| state_text::make_bare(&state.join(path)))
 }
 
 /// What the previous run has left for the check. It must be read before the state directory is locked.
@@ -477,15 +466,5 @@ mod tests {
             let is_named = notes.iter().any(|note| note.contains("1.log is missing"));
             assert_eq!(is_named, !is_earlier_release_last, "{notes:?}");
         }
-    }
-
-    #[test]
-    fn an_earlier_release_gets_bare_texts() {
-        let dir = tempfile::tempdir().unwrap();
-        let locks = dir.path().join("volumes/cell/lfs/locks");
-        fs::create_dir_all(locks.parent().unwrap()).unwrap();
-        state_text::write(&locks, "{}").unwrap();
-        make_texts_bare(dir.path()).unwrap();
-        assert_eq!(fs::read(locks).unwrap(), b"{}");
     }
 }

@@ -10,7 +10,7 @@ use rustix::io::Errno;
 pub(super) enum EntryFailure {
     /// The adoption goes on with the next entry.
     LeftOut(String),
-    /// The disk is full, or the node has gone or is too old.
+    /// The disk is full, or the node has gone.
     Fatal(CommandError),
 }
 
@@ -41,11 +41,7 @@ impl From<Errno> for EntryFailure {
 
 impl From<CommandError> for EntryFailure {
     fn from(failure: CommandError) -> Self {
-        // A node that does not understand a request would refuse it for every other entry too.
-        if matches!(
-            failure.code,
-            CommandExitCode::Unreachable | CommandExitCode::Usage
-        ) {
+        if failure.code == CommandExitCode::Unreachable {
             Self::Fatal(failure)
         } else {
             Self::LeftOut(failure.what)
@@ -58,10 +54,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_is_too_old_ends_the_adoption_with_its_hint() {
-        let too_old = CommandError::usage("too old").hint("cellfs node restart");
+    fn a_node_that_has_gone_ends_the_adoption_with_its_hint() {
+        let gone = CommandError::unreachable("no node runs").hint("start one");
         assert!(matches!(
-            EntryFailure::from(too_old),
+            EntryFailure::from(gone),
             EntryFailure::Fatal(CommandError { hint: Some(_), .. })
         ));
         let of_entry = CommandError::failed("its copy has disappeared");

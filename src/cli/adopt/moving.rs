@@ -14,7 +14,6 @@ use super::{AdoptingFolder, name_node, print_list};
 use crate::cli::cells::folders;
 use crate::cli::output::{can_ask, confirm, print_note};
 use crate::cli::paths::quoted;
-use crate::cli::restart;
 
 fn compose_note(dir: &Path, state: &Path) -> CommandResult<String> {
     let known = folders::read_known(state)?;
@@ -83,11 +82,6 @@ impl AdoptingFolder {
 
     pub(super) fn move_originals(&self, report: Option<&CoveredReport>) -> CommandResult<()> {
         let report = report.ok_or_else(|| self.out_of_reach_error(&self.move_command()))?;
-        if !report.knows_note {
-            let steps = restart::choose_method(&self.state).quoted_steps();
-            let what = "the running node is too old for --move-originals";
-            return Err(CommandError::usage(what).hint(format!("to upgrade it, run {steps}")));
-        }
 
         // The ledger also keeps an adoption and another move out.
         let mut ledger = AdoptionLedger::open(&report.ledger)?;

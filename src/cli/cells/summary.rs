@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::{LocalCell, folders};
 use crate::cli::output::TextTable;
+use crate::cli::restart::describe_outdated_program;
 use crate::cli::status::ask_for_overview;
 
 /// Another cell of this machine.
@@ -59,12 +60,14 @@ impl OtherCell {
             Err(failure) => Err(failure),
         };
         match overview {
-            Ok(overview) if overview.status.version != env!("CARGO_PKG_VERSION") => format!(
-                "{}. It runs release {}; to change that: cellfs node restart --cell {name}",
-                overview.summary.sentence, overview.status.version
-            ),
-            Ok(overview) => overview.summary.sentence,
-            Err(failure) => failure.what,
+            Ok(overview) => match describe_outdated_program(&overview.status) {
+                Some(warning) => format!("{}. Warning: {warning}", overview.summary.sentence),
+                None => overview.summary.sentence,
+            },
+            Err(failure) => match failure.hint {
+                Some(hint) => format!("{}; {hint}", failure.what),
+                None => failure.what,
+            },
         }
     }
 }

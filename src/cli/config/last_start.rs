@@ -24,7 +24,7 @@ use crate::cli::configuration::NodeArgs;
 const JOINING_KEYS: [&str; 5] = ["state", "join", "join-timeout", "token", "discover"];
 
 /// The entry of a record's settings that has the working directory, if a path in a file is relative. No setting has
-/// this name, so earlier releases pass over it.
+/// this name.
 const WORKING_DIR_KEY: &str = "working directory";
 
 const FILE_NAME: &str = "last-start";

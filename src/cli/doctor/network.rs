@@ -178,10 +178,6 @@ fn check_member(peer: &PeerStatus, node: &NodeStatus) -> Finding {
             &format!("allow TCP port {port} in the firewall of {name}"),
         ),
         Some(_) => Finding::green("member", message),
-        // A node of an earlier release does not report paths.
-        None if peer.state == PeerState::Connected => {
-            Finding::green("member", format!("{name}: connected{round_trip}"))
-        }
         None => match probe_tcp(addr).map_err(|error| error.kind()) {
             Ok(()) => yellow(
                 &format!("{addr} answers, but makes no link"),
@@ -196,7 +192,7 @@ fn check_member(peer: &PeerStatus, node: &NodeStatus) -> Finding {
             Err(_) if peer.state == PeerState::Alive => yellow(
                 "other members have reached it lately, but none forwards to it",
                 &format!(
-                    "if this lasts, upgrade {name} and the members in between, and remove --forward=false there"
+                    "if this lasts, remove --forward=false on the members between this node and {name}"
                 ),
             ),
             Err(_) => yellow(

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use cellfs_base::id::VolumeName;
 use cellfs_base::known_folders::KnownFolders;
 use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_interfaces::extraction::{
     ExtractionOptions, ExtractionReport, ExtractionSurvey, extract_verified,
 };
@@ -26,7 +26,7 @@ use crate::cli::cells::{LocalCell, folders};
 use crate::cli::mount_point::{detach_dead_mount, is_cellfs_mount, is_dead};
 use crate::cli::output::{print_json_list, print_line, print_note};
 use crate::cli::paths::quoted;
-use crate::cli::{restart, service};
+use crate::cli::service;
 
 /// A folder that is to become plain files.
 #[derive(Debug)]
@@ -291,14 +291,7 @@ impl FolderExport<'_> {
             volume: self.folder.volume.clone(),
             stopped_folder,
         };
-        client.call(&command).map_err(|failure| {
-            if failure.code != CommandExitCode::Usage {
-                return failure;
-            }
-            let steps = restart::choose_method(self.state).quoted_steps();
-            CommandError::failed("the running node is too old for --export")
-                .hint(format!("to upgrade it, run {steps}"))
-        })
+        client.call(&command)
     }
 
     fn measure(&mut self, room: &mut RoomClaims) -> CommandResult<()> {

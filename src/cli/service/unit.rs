@@ -13,10 +13,10 @@ pub(super) const GENERATED_MARK: &str =
 
 /// A folder that the service mounts.
 #[derive(Debug)]
-pub(super) struct ServiceFolder {
-    pub(super) dir: PathBuf,
-    pub(super) volume: String,
-    pub(super) options: MountOptions,
+pub(in crate::cli) struct ServiceFolder {
+    pub(in crate::cli) dir: PathBuf,
+    pub(in crate::cli) volume: String,
+    pub(in crate::cli) options: MountOptions,
 }
 
 /// What the service runs.

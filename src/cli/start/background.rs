@@ -95,7 +95,7 @@ fn child_args(args: &[OsString]) -> Vec<OsString> {
             // The value is the next word.
             None if SECRET.contains(&&*text) => _ = words.next(),
             Some((flag, _)) if SECRET.contains(&flag) => {}
-            // The flag is the command's own, and would keep the node from restarting as an earlier release.
+            // The flag is the command's own, and a restart must not repeat it.
             None if text == "--move-originals" => {}
             _ => copy.push(word.clone()),
         }

@@ -121,7 +121,7 @@ fn mount_again(
     words.push(format!("--options={}", folder.options).into());
     words.extend(cell.map(|name| format!("--cell={name}").into()));
     if !StateLock::is_held(state) {
-        words.extend(list_former_flags(state, process.matches));
+        words.extend(list_former_flags(state, Some(process.matches)));
     }
     words.extend(process.args.iter().skip(1).cloned());
     crate::cli::run_words(
@@ -135,7 +135,10 @@ fn mount_again(
 
 /// Returns the flags of a node's last start that this command does not replace, so that the node is no more open than it
 /// was.
-fn list_former_flags(state: &Path, matches: &ArgMatches) -> Vec<OsString> {
+pub(in crate::cli) fn list_former_flags(
+    state: &Path,
+    matches: Option<&ArgMatches>,
+) -> Vec<OsString> {
     let Some(start) = LastStart::read(state) else {
         return Vec::new();
     };
@@ -143,7 +146,7 @@ fn list_former_flags(state: &Path, matches: &ArgMatches) -> Vec<OsString> {
     if let Some(file) = start
         .file
         .as_ref()
-        .filter(|_| matches.value_source("config").is_none())
+        .filter(|_| matches.is_none_or(|matches| matches.value_source("config").is_none()))
     {
         flags.extend(["--config".into(), file.into()]);
     }
@@ -151,7 +154,9 @@ fn list_former_flags(state: &Path, matches: &ArgMatches) -> Vec<OsString> {
         let Ok(key) = SettingKey::find_storable(name) else {
             continue;
         };
-        if matches!(name, "volume" | "options") || key.is_given(matches) {
+        if matches!(name, "volume" | "options")
+            || matches.is_some_and(|matches| key.is_given(matches))
+        {
             continue;
         }
         // The record has no secrets, and a member needs none but that of a proxy.

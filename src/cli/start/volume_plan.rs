@@ -11,7 +11,7 @@ use cellfs_base::known_folders::KnownFolder;
 use cellfs_base::readable::format_names;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::lifecycle::{AttachCommand, DetachCommand};
+use cellfs_services::lifecycle::DetachCommand;
 use cellfs_services::members::standing::NodeStanding;
 use cellfs_services::volumes::commands::{DefaultBranchCommand, ListVolumesCommand};
 
@@ -148,12 +148,10 @@ pub(super) fn ask_after_first_mount(dir: &Path, options: &NodeOptions) -> Comman
 
     let dir = dir.to_owned();
     call()?.call(&DetachCommand { dir: dir.clone() })?;
-    call()?.call(&AttachCommand {
+    call()?.call(&super::describe_attachment(
         dir,
-        volume: chosen.name.parse().ok(),
-        read_only: options.read_only,
-        options: options.mount,
-        level: options.mount.level,
-    })?;
+        chosen.name.parse().ok(),
+        options,
+    ))?;
     Ok(())
 }

@@ -77,8 +77,7 @@ pub(super) fn follow(mut client: ControlClient) -> CommandResult<()> {
         let status = client.call(&StatusCommand)?;
         let t = status.transfer.clone().unwrap_or_default();
         let initial_bytes = *initial_bytes.get_or_insert(t.bytes_done);
-        // A node of an earlier release does not know the command.
-        let mut report = client.call(&TrafficCommand::Progress).unwrap_or_default();
+        let mut report = client.call(&TrafficCommand::Progress)?;
         if report.paused {
             return Err(CommandError::failed("this node is paused").hint("run: cellfs node resume"));
         }

@@ -36,7 +36,7 @@ impl FuseAdapter {
         };
         features.note_detected();
 
-        // A restart keeps the capabilities of the release that has mounted, so the layout of requests must not
+        // A restart keeps the capabilities of the program that has mounted, so the layout of requests must not
         // change. Direct writes must arrive in order.
         config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT | InitFlags::FUSE_ASYNC_DIO);
         for flag in wanted {

@@ -106,7 +106,6 @@ impl CoveredDirectory {
             ledger,
             node: volume.node().short(),
             read_only,
-            knows_note: true,
         })
     }
 

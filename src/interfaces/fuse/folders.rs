@@ -143,14 +143,6 @@ impl MountedFolders for FolderTable {
         lock(&self.mounts).iter().map(describe).collect()
     }
 
-    fn list_without_locks(&self) -> Vec<MountStatus> {
-        lock(&self.mounts)
-            .iter()
-            .filter(|mount| !mount.sees_locks())
-            .map(describe)
-            .collect()
-    }
-
     fn describe_hidden_files(&self) -> Vec<String> {
         let warn = |mount: MountStatus| {
             let report = self.report_covered(&mount.dir).ok()??;

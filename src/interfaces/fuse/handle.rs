@@ -1,6 +1,7 @@
 //! The handles of open regular files: a kind, flags, and a number that tells two opens apart.
 //!
-//! A lock ends with the handle through which the lock was taken. A handle of an earlier release holds only a kind.
+//! A lock ends with the handle through which the lock was taken. Generated files, directories and the helper
+//! have handles without these parts.
 
 use std::sync::atomic::Ordering;
 

@@ -133,10 +133,6 @@ fn lock_errno(error: &VolumeError) -> i32 {
 }
 
 impl super::SharedMountState {
-    pub(super) fn sees_locks(&self) -> bool {
-        !self.hides_locks.load(Ordering::Relaxed)
-    }
-
     /// Returns whether the connection with the kernel has ended.
     pub(super) fn has_ended(&self) -> bool {
         self.lock_waiters.has_ended.load(Ordering::SeqCst)

@@ -60,63 +60,16 @@ pub struct FuseMount {
 pub struct MountRestartState {
     /// The mount point.
     pub dir: PathBuf,
-    /// The mount options. Only those of the first release are serialized.
-    #[serde(with = "handed_options")]
+    /// The mount options.
     pub options: MountOptions,
     /// The `/dev/fuse` descriptor.
     pub device: RawFd,
     offered: u64,
     handles: u64,
     backings: Vec<InheritedBacking>,
-    /// The locks of programs, or `None` if the kernel keeps them, as for a mount of an older release.
-    #[serde(skip)]
-    pub locks: Option<Vec<(InodeNumber, FileLock)>>,
+    locks: Vec<(InodeNumber, FileLock)>,
     /// The descriptor of the covered directory.
-    #[serde(skip)]
     pub covered: Option<RawFd>,
-}
-
-/// The options in the restart format, which cannot gain fields. The mount table has the others.
-mod handed_options {
-    use cellfs_base::mount_options::MountOptions;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(
-        options: &MountOptions,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
-        [
-            options.read_only,
-            options.no_exec,
-            options.no_atime,
-            options.no_dir_atime,
-            options.sync,
-            options.allow_other,
-        ]
-        .serialize(to)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
-    ) -> Result<MountOptions, D::Error> {
-        let [
-            read_only,
-            no_exec,
-            no_atime,
-            no_dir_atime,
-            sync,
-            allow_other,
-        ] = <[bool; 6]>::deserialize(from)?;
-        Ok(MountOptions {
-            read_only,
-            no_exec,
-            no_atime,
-            no_dir_atime,
-            sync,
-            allow_other,
-            ..MountOptions::default()
-        })
-    }
 }
 
 impl FuseMount {
@@ -162,7 +115,7 @@ impl FuseMount {
 
     /// Gives a mount its locks back. All mounts need theirs before the first one resumes.
     pub fn restore_locks(volume: &Arc<Volume>, id: MountId, saved: &MountRestartState) {
-        locks_of(volume, id).restore_locks(saved.locks.as_deref().unwrap_or_default());
+        locks_of(volume, id).restore_locks(&saved.locks);
     }
 
     /// Resumes a mount of the previous process on the inherited `device`.
@@ -178,17 +131,13 @@ impl FuseMount {
         is_node_read_only: bool,
     ) -> CommandResult<Self> {
         let dir = saved.dir.as_path();
-        let mut options = saved.options;
-        options.dir_sync = mount_table::folder_on(dir).is_some_and(|mount| mount.options.dir_sync);
+        let options = saved.options;
         let refused = |e: io::Error| describe_failure(dir, options, &e);
         let (adapter, config) = adapter(volume, id, options, is_node_read_only);
         let shared = &adapter.shared;
         let covered = covered.or_else(|| open_covered(dir));
         *lock(&shared.covered) = covered.map(CoveredDirectory::new);
         shared.handles.store(saved.handles, Ordering::Relaxed);
-        shared
-            .hides_locks
-            .store(saved.locks.is_none(), Ordering::Relaxed);
         let session = resume::session(adapter.clone(), &device, saved.offered, config);
         let session = session.map_err(refused)?;
         resume::resend(&device).map_err(refused)?;
@@ -272,9 +221,7 @@ impl FuseMount {
             offered: self.shared.offered.load(Ordering::Relaxed),
             handles: self.shared.handles.load(Ordering::Relaxed),
             backings: self.shared.backings.prepare_restart(connection),
-            locks: self
-                .sees_locks()
-                .then(|| locks_of(&self.volume, self.id).list_locks()),
+            locks: locks_of(&self.volume, self.id).list_locks(),
             covered: None,
         })
     }
@@ -283,12 +230,6 @@ impl FuseMount {
     #[must_use]
     pub fn covered(&self) -> Option<Arc<CoveredDirectory>> {
         lock(&self.shared.covered).clone()
-    }
-
-    /// Returns whether the kernel passes the locks of this folder to the node.
-    #[must_use]
-    pub fn sees_locks(&self) -> bool {
-        self.shared.sees_locks()
     }
 
     /// Returns whether a program that the node cannot see has asked for a lock.
@@ -512,33 +453,4 @@ fn attach(mount: &OwnedFd, dir: &Path) -> io::Result<()> {
         }
     }
     Ok(put(MoveMountFlags::empty())?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_handover_format_has_six_options() {
-        let mut options = MountOptions::default();
-        for word in ["ro", "noatime", "allow_other", "dirsync", "nosymfollow"] {
-            assert_eq!(options.set(word), Ok(true));
-        }
-        let saved = MountRestartState {
-            dir: "/m".into(),
-            options,
-            device: 1,
-            offered: 7,
-            handles: 8,
-            backings: Vec::new(),
-            locks: None,
-            covered: None,
-        };
-        let bytes = postcard::to_vec(&saved).unwrap();
-        assert_eq!(bytes, [2, b'/', b'm', 1, 0, 1, 0, 0, 1, 2, 7, 8, 0]);
-        let read: MountRestartState = postcard::from_bytes(&bytes).unwrap();
-        options.dir_sync = false;
-        options.no_sym_follow = false;
-        assert_eq!(read.options, options);
-    }
 }

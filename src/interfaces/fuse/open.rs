@@ -94,10 +94,9 @@ impl FuseAdapter {
                 write: writes(flags),
                 ..OpenAccess::default()
             };
-            let opened = self
-                .ordered_open_flags(ino)
-                .and_then(|mode| self.fs.open_with_access(ino, access).map(|_| mode));
-            return match opened.map(|mode| self.new_handle(ino, flags.0).with(0, mode)) {
+            let mode = self.ordered_open_flags(ino);
+            let opened = self.fs.open_with_access(ino, access);
+            return match opened.map(|_| self.new_handle(ino, flags.0).with(0, mode)) {
                 Ok((handle, mode)) => reply.opened(handle, mode),
                 Err(e) => reply.error(fail("open", ino, &e)),
             };
@@ -195,9 +194,6 @@ impl FuseAdapter {
         };
         let new_name = self.fs.is_ordered(dir.0).then(|| name.clone());
         let create = move |this: &Self| {
-            if this.fs.is_ordered(dir.0) {
-                this.ordered_open_flags(dir.0)?;
-            }
             let created = this
                 .fs
                 .for_thread(thread)
@@ -218,10 +214,7 @@ impl FuseAdapter {
                 Ok(s) => {
                     let uncached = FopenFlags::FOPEN_DIRECT_IO;
                     let (kind, mode) = if s.is_ordered {
-                        (
-                            CREATED_HANDLE,
-                            this.ordered_open_flags(s.ino).unwrap_or(uncached),
-                        )
+                        (CREATED_HANDLE, this.ordered_open_flags(s.ino))
                     } else if appends_uncached(&this.fs, flags) {
                         (UNCACHED_APPEND_HANDLE, uncached)
                     } else if flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY {

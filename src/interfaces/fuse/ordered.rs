@@ -176,17 +176,12 @@ impl FuseAdapter {
 
     /// Returns how the kernel is to treat a file of an ordered directory. Any node can change the file
     /// between two locks, so the page cache stays out.
-    pub(super) fn ordered_open_flags(&self, ino: u64) -> FsResult<FopenFlags> {
-        if !self.shared.sees_locks() {
-            let why = "an older release has mounted this folder, so the node does not see its locks; mount it again";
-            tracing::warn!("cannot open a file in an ordered directory: {why}");
-            return Err(cellfs_volume::error::VolumeError::TooManyLocks);
-        }
-        Ok(if self.fs.is_shared_memory(ino) {
+    pub(super) fn ordered_open_flags(&self, ino: u64) -> FopenFlags {
+        if self.fs.is_shared_memory(ino) {
             FopenFlags::empty()
         } else {
             FopenFlags::FOPEN_DIRECT_IO
-        })
+        }
     }
 
     /// Answers the end of a lock. In an ordered directory, the voters must first have the writes made under the lock.

@@ -35,8 +35,6 @@ pub(super) struct SharedMountState {
     pub(super) lock_owners: lock_owners::LockOwners,
     /// A program outside the node's PID namespace has asked for a lock.
     pub(super) has_unseen_lockers: AtomicBool,
-    /// An older release made the mount, so the kernel keeps its locks to itself.
-    pub(super) hides_locks: AtomicBool,
     /// The mount option `level`.
     pub(super) sync_level: ConsistencyLevel,
     /// The mount option `dirsync`, which no remount changes.

@@ -43,9 +43,6 @@ pub struct CoveredReport {
     pub node: String,
     /// Whether the folder refuses writes.
     pub read_only: bool,
-    /// False for a node of an earlier release, which would warn of the note in an unmounted directory.
-    #[serde(default)]
-    pub knows_note: bool,
 }
 
 /// A folder, and a descriptor of the directory that it covers.

@@ -5,7 +5,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::id::VolumeName;
 use cellfs_base::mount_options::MountOptions;
 use cellfs_control::failure::CommandError;
@@ -21,15 +20,8 @@ pub struct AttachCommand {
     /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
-    /// Whether the mount starts read-only.
-    #[serde(default)]
-    pub read_only: bool,
     /// The mount options.
-    #[serde(default)]
     pub options: MountOptions,
-    /// The mount option `level`.
-    #[serde(default)]
-    pub level: ConsistencyLevel,
 }
 command!(AttachCommand, "attach" => ReadyInfo);
 
@@ -101,7 +93,7 @@ pub enum ChangeCellOutcome {
     Admitted,
 }
 
-/// Starts a restart that keeps open files open. The node answers before its `exec`.
+/// Starts a restart that keeps open files open. The node answers before its `exec`. The line is the same in every protocol.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RestartCommand {
     /// The absolute path of the new program.
@@ -109,7 +101,7 @@ pub struct RestartCommand {
 }
 command!(RestartCommand, "restart" => (), ENDS_NODE);
 
-/// Unmounts every folder and stops the node. The node answers at once.
+/// Unmounts every folder and stops the node. The node answers at once. The line is the same in every protocol.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ShutdownCommand;
 command!(ShutdownCommand, "shutdown" => (), ENDS_NODE);

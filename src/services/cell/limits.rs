@@ -49,7 +49,6 @@ command!(LimitsCommand, "limits" => LimitsReport, NO_TIMEOUT);
 
 /// The limits of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct LimitsStatus {
     /// The quota in bytes.
     pub quota: Option<u64>,
@@ -98,7 +97,6 @@ impl LimitsStatus {
 
 /// The answer to [`LimitsCommand`].
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct LimitsReport {
     /// The name of the volume.
     pub volume: String,

@@ -131,11 +131,6 @@ pub trait MountedFolders: Send + Sync {
     /// Returns the state of each mounted folder.
     fn list(&self) -> Vec<MountStatus>;
 
-    /// Lists the folders whose locks stay in the kernel, because an older release has mounted them.
-    fn list_without_locks(&self) -> Vec<MountStatus> {
-        Vec::new()
-    }
-
     /// Returns a warning for each folder that hides files. Blocking.
     fn describe_hidden_files(&self) -> Vec<String> {
         Vec::new()

@@ -17,7 +17,6 @@ use crate::members::find_member;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LeaveCommand {
     /// Whether to leave without waiting for that.
-    #[serde(default)]
     pub force: bool,
 }
 command!(LeaveCommand, "leave" => (), NO_TIMEOUT, ENDS_WITH_CLIENT, ENDS_NODE);

@@ -25,18 +25,7 @@ use crate::tokens::commands::TokenState;
 use crate::tokens::ssh_keys::SshKeySummary;
 use crate::volumes::VolumeService;
 
-/// Removes a node from the cell.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ForgetCommand {
-    /// The node's id, id prefix or name.
-    pub node: String,
-    /// Whether to forget a voter although no majority can replace it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub force: bool,
-}
-command!(ForgetCommand, "forget" => MemberEntry, NO_TIMEOUT);
-
-/// Removes nodes from the cell. An older node would ignore further fields of [`ForgetCommand`].
+/// Removes nodes from the cell.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ForgetNodesCommand {
     /// The ids, id prefixes or names of the nodes.
@@ -106,19 +95,6 @@ pub(crate) struct ForgetService {
 impl ForgetService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, Self::forget_nodes);
-        table.add(self, |this, ForgetCommand { node, force }| async move {
-            let command = ForgetNodesCommand {
-                nodes: vec![node],
-                force,
-                ..ForgetNodesCommand::default()
-            };
-            Ok(this
-                .forget_nodes(command)
-                .await?
-                .forgotten
-                .pop()
-                .unwrap_or_default())
-        });
     }
 
     async fn forget_nodes(

@@ -10,7 +10,7 @@ use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
 use super::HealthService;
-use super::reports::{HealthReport, NodeOverview, NodeStatus, StatusSummary, TrafficReport};
+use super::reports::{HealthReport, NodeOverview, NodeStatus, TrafficReport};
 
 /// A request about the traffic with other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,11 +32,6 @@ command!(TrafficCommand, "traffic" => TrafficReport);
 pub struct StatusCommand;
 command!(StatusCommand, "status" => NodeStatus);
 
-/// Asks the connected members what they lack, and sums up the state of the cell.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct SummaryCommand;
-command!(SummaryCommand, "summary" => StatusSummary);
-
 /// How old the result of a check may be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VerdictAge {
@@ -47,13 +42,12 @@ pub enum VerdictAge {
     Fresh,
 }
 
-/// Like [`SummaryCommand`], with the reports behind the summary.
+/// Asks the connected members what they lack, and sums up the state of the cell.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OverviewCommand {
     /// Whether the summary is to count the conflicts.
     pub counts_conflicts: bool,
     /// How old the list of what only this node has may be.
-    #[serde(default)]
     pub age: VerdictAge,
 }
 command!(OverviewCommand, "overview" => NodeOverview);
@@ -75,13 +69,6 @@ impl HealthService {
             self,
             |this, HealthCommand| async move { this.health().await },
         );
-        table.add(self, |this, SummaryCommand| async move {
-            let command = OverviewCommand {
-                counts_conflicts: true,
-                age: VerdictAge::Recent,
-            };
-            Ok(this.overview(command).await?.summary)
-        });
         table.add(
             self,
             |this, command| async move { this.overview(command).await },

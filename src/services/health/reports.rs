@@ -41,31 +41,25 @@ pub struct NodeStatus {
     /// The cell's id.
     pub cell: String,
     /// The state directory.
-    #[serde(default)]
     pub state: PathBuf,
     /// Free space on the disk of the state directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub free_bytes: Option<u64>,
     /// Warnings for the user, such as clock skew.
-    #[serde(default)]
     pub warnings: Vec<String>,
     /// The node's peers.
-    #[serde(default)]
     pub peers: Vec<PeerStatus>,
     /// The mounted folders.
-    #[serde(default)]
     pub mounts: Vec<MountStatus>,
     /// What the kernel has offered. Absent until the node has mounted a folder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<FuseFeatures>,
     /// The node's volumes.
-    #[serde(default)]
     pub volumes: Vec<VolumeStatus>,
     /// The names of the volumes that cannot be opened, which `volumes` lacks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unopened: Vec<String>,
     /// The cell's mirrors.
-    #[serde(default)]
     pub mirrors: Vec<MirrorStatus>,
     /// Large-file downloads. Absent before the first download since the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -86,7 +80,6 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub uploads: Vec<crate::uploads::UploadStatus>,
     /// The background jobs.
-    #[serde(default)]
     pub jobs: Vec<JobReport>,
 }
 
@@ -148,7 +141,6 @@ pub struct VolumeStatus {
     /// `ok`, or `poisoned: ` followed by the reason.
     pub journal: String,
     /// Number of topmost paths that stay on this node.
-    #[serde(default)]
     pub local: u64,
     /// The running fetch, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -231,7 +223,6 @@ pub struct MemberBacklog {
     /// The member's name.
     pub name: String,
     /// Whether the member has not answered, so that the amounts are unknown.
-    #[serde(default)]
     pub silent: bool,
     /// The amounts.
     #[serde(flatten)]
@@ -240,7 +231,6 @@ pub struct MemberBacklog {
 
 /// The answer to a `TrafficCommand`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct TrafficReport {
     /// Whether the node is paused.
     pub paused: bool,
@@ -251,6 +241,6 @@ pub struct TrafficReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receiving: Option<Backlog>,
     /// The connected members that lack something, or do not answer.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sending: Vec<MemberBacklog>,
 }

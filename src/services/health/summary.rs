@@ -48,7 +48,7 @@ impl HealthService {
 }
 
 /// Adds the summary, without its conflicts, to the reports. `now` is in seconds since 1970.
-pub fn summarize(
+fn summarize(
     status: NodeStatus,
     traffic: TrafficReport,
     departure: DepartureVerdict,

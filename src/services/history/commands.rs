@@ -43,7 +43,6 @@ impl LogCommand {
 
 /// The part of a volume's history that a request is about, and who is asking.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct HistoryScope {
     /// The volume. Defaults to the node's volume.
     pub volume: Option<VolumeName>,
@@ -98,10 +97,8 @@ pub struct ConflictsCommand {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
     /// Restricts the list to conflicts at or below the path.
-    #[serde(default)]
     pub below: VolumePath,
     /// Number of conflicts to skip.
-    #[serde(default)]
     pub skip: u64,
 }
 command!(ConflictsCommand, "conflicts" => ConflictPage);
@@ -185,7 +182,6 @@ pub struct DeletedFilesCommand {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
     /// Restricts the list to files that were at or below the path.
-    #[serde(default)]
     pub below: VolumePath,
     /// Restricts the list to deletions since a time, such as `2d` or `2026-11-21`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -110,7 +110,6 @@ pub struct RestorableFile {
     /// The content was purged.
     pub purged: bool,
     /// Neither this node nor a connected one has the content.
-    #[serde(default)]
     pub unavailable: bool,
 }
 
@@ -142,7 +141,6 @@ pub struct DeletedDirectory {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConflictPage {
     /// The volume's name.
-    #[serde(default)]
     pub volume: String,
     /// The conflicts, sorted by path.
     pub conflicts: Vec<ConflictReport>,
@@ -158,7 +156,6 @@ pub struct ConflictPage {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub syncthing_copies: Vec<VolumePath>,
     /// The number of all such copies.
-    #[serde(default)]
     pub syncthing_total: u64,
 }
 
@@ -194,7 +191,6 @@ pub struct ChangeReport {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<SkippedPath>,
     /// The further such files that did not fit the report.
-    #[serde(default)]
     pub more_skipped: u64,
     /// The new paths of the conflict copies that `resolve` has kept.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -50,7 +50,6 @@ pub struct MirrorChange {
     /// The names of the members that get the change later.
     pub unconfirmed: Vec<String>,
     /// Why a cut of the history stops the added mirror, or may stop it.
-    #[serde(default)]
     pub note: Option<String>,
 }
 

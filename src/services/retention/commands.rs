@@ -46,7 +46,6 @@ pub struct PurgeCommand {
     /// The fingerprint of the dry run that the user has confirmed.
     pub fingerprint: Option<String>,
     /// Accepts the versions that hold the purges of `path`, and removes nothing.
-    #[serde(default)]
     pub accept: bool,
 }
 command!(PurgeCommand, "purge" => PurgeReport, NO_TIMEOUT);
@@ -60,7 +59,6 @@ pub struct RetentionCommand {
     pub change: Option<PolicyChange>,
     /// With a new policy: the policy also cuts the history, of the default branch and of the
     /// branches and tags that match these patterns.
-    #[serde(default)]
     pub history: Option<Vec<String>>,
     /// Reports on the new policy without setting the policy.
     pub dry_run: bool,

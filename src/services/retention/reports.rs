@@ -18,7 +18,6 @@ pub struct VolumeGcReport {
     /// The duration.
     pub seconds: f64,
     /// The deletion of expired large content.
-    #[serde(default)]
     pub expiry: ExpiryReport,
     /// If the disk had no room to compact the repository: the most free bytes that it lacked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,7 +49,6 @@ pub struct PurgeReport {
     /// Files whose current content is old enough for `before`, and stays.
     pub kept_paths: Vec<VolumePath>,
     /// The other paths that lose the content too.
-    #[serde(default)]
     pub other_paths: Vec<PurgeOtherPath>,
     /// The number of commits that get new ids.
     pub rewritten_commits: u64,
@@ -128,10 +126,8 @@ pub struct ListedPurge {
     /// The members.
     pub nodes: Vec<PurgeNodeState>,
     /// The first of the versions and objects that the purge did not list, held ones first.
-    #[serde(default)]
     pub unlisted: Vec<UnlistedVersionReport>,
     /// The number of such versions and objects.
-    #[serde(default)]
     pub unlisted_total: u64,
 }
 
@@ -181,12 +177,10 @@ pub struct RetentionReport {
     /// The content that the node has no reason to keep.
     pub expired: ContentAmount,
     /// The effect on commits and small files. Null if the policy keeps them all.
-    #[serde(default)]
     pub history: Option<HistoryReport>,
     /// The members that have not confirmed a new policy yet.
     pub unreached: Vec<String>,
     /// What a new policy expires that the previous one keeps. Null without a new policy.
-    #[serde(default)]
     pub loss: Option<PolicyLoss>,
 }
 
@@ -225,7 +219,6 @@ pub struct HistoryReport {
     /// An estimate of the bytes that the next cut frees.
     pub expired_bytes: u64,
     /// The mirrors for whose sake older commits stay.
-    #[serde(default)]
     pub held_by: Vec<MirrorHold>,
 }
 

@@ -41,15 +41,9 @@ impl InodeTable {
         }
     }
 
-    /// Continues the marks of the previous process. An older release hands over none, so each of its new files counts.
-    pub(crate) fn take_over_arrivals(&mut self, marks: Option<ArrivalMarks>) {
-        if let Some(marks) = marks {
-            self.arrivals = marks;
-            return;
-        }
-        for ino in Vec::from_iter(self.inodes.values().map(|inode| inode.ino)) {
-            self.note_new_name(ino);
-        }
+    /// Continues the marks of the previous process.
+    pub(crate) fn take_over_arrivals(&mut self, marks: ArrivalMarks) {
+        self.arrivals = marks;
     }
 
     /// Returns whether this process writes a branch, or an earlier one that has served the same mounts.

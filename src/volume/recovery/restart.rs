@@ -6,8 +6,8 @@
 //! files in use stay in place, and passthrough writes during the restart are detected by timestamp
 //! as usual. If the new process dies midway, normal recovery from the journal still works.
 //!
-//! The file consists of length-prefixed frames: a header, the inodes, and any number of supplements,
-//! which an earlier release neither writes nor reads. The reader must have the
+//! The file consists of length-prefixed frames: a header, the inodes, and any number of supplements.
+//! The reader must have the
 //! same [`cellfs_base::format::RESTART_STATE`] version; increase the version when [`VolumeInode`] or a
 //! type in this module changes. The file is never synced, since the file is not read after a
 //! reboot.
@@ -60,6 +60,7 @@ struct InodeTableHeader {
     forgotten: Vec<(FileId, ForgottenInode)>,
     next_ino: InodeNumber,
     next_overlay_number: u64,
+    arrivals: ArrivalMarks,
     inodes: usize,
 }
 
@@ -92,7 +93,6 @@ enum RestartSupplement {
     Index(RestartIndex),
     /// Forgotten inodes that were not in memory.
     Forgotten(Vec<(FileId, ForgottenInode)>),
-    Arrivals(ArrivalMarks),
 }
 
 /// The serialized [`IndexForm`] of an inode.
@@ -275,15 +275,12 @@ impl Volume {
                 fs::remove_file(e.path())?;
             }
         }
-        let mut arrivals = None;
         while !from.fill_buf()?.is_empty() {
             match read_frame(&mut from)? {
                 RestartSupplement::Index(index) => self.restore_index(index)?,
                 RestartSupplement::Forgotten(inodes) => self.lock().take_over_forgotten(inodes),
-                RestartSupplement::Arrivals(marks) => arrivals = Some(marks),
             }
         }
-        self.lock().take_over_arrivals(arrivals);
         self.remove_restart_file();
         Ok(())
     }
@@ -383,6 +380,7 @@ impl VolumeWorker<'_> {
             forgotten: table.forgotten.list_latest(),
             next_ino: table.next_ino,
             next_overlay_number: v.overlay_counter.load(Ordering::Relaxed),
+            arrivals: table.hand_over_arrivals(),
             inodes: table.inodes.values().count(),
         };
         write_frame(&mut to, &head)?;
@@ -404,8 +402,6 @@ impl VolumeWorker<'_> {
         }
         let write_forgotten = |inodes| write_frame(&mut to, &RestartSupplement::Forgotten(inodes));
         table.forgotten.visit_spilled(write_forgotten)?;
-        let arrivals = RestartSupplement::Arrivals(table.hand_over_arrivals());
-        write_frame(&mut to, &arrivals)?;
         Ok(to.flush()?)
     }
 }
@@ -427,6 +423,7 @@ impl InodeTable {
         self.by_id = head.by_id.into_iter().collect();
         self.stale = head.stale.into_iter().collect();
         self.take_over_forgotten(head.forgotten);
+        self.take_over_arrivals(head.arrivals);
         self.next_ino = head.next_ino;
     }
 

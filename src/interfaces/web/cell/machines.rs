@@ -7,7 +7,6 @@ use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::health::reports::NodeStatus;
 use cellfs_services::members::commands::{
     AdmitCommand, InviteCommand, MemberRole, MembersCommand, MembershipState,
-    ReadOnlyInviteCommand, WriterInviteCommand,
 };
 use cellfs_services::ordering::reports::OrderingStatus;
 use cellfs_services::volumes::admission::describe_admission;
@@ -19,7 +18,7 @@ use crate::web::address::PageAddress;
 use crate::web::error::PageResult;
 use crate::web::layout::{ActionOutcome, MainTab, PageView};
 use crate::web::request::PageRequest;
-use crate::web::widgets::{badge, copyable, name, names, time};
+use crate::web::widgets::{badge, copyable, name, time};
 
 const DAY_S: u64 = 86_400;
 
@@ -143,34 +142,27 @@ pub(crate) async fn invite(request: &PageRequest) -> PageResult<ActionOutcome> {
     let expires_s = request
         .parsed("expires", "validity", duration::parse)?
         .unwrap_or(DAY_S);
-    let command = InviteCommand {
-        uses: 1,
-        expires_s,
-        only_token: false,
-    };
     let role = match request.parsed("role", "role", str::parse::<MemberRole>)? {
-        // A page of an earlier release, or a script, sends `read-only`.
+        // A script may send `read-only`.
         _ if request.fields.has("read-only") => MemberRole::Reader,
         Some(role) => role,
         None if request.is_in_named_cell() => MemberRole::Writer,
         None => MemberRole::Admin,
     };
     let opening = describe_opening(request, role).await?;
-    let (ticket, outdated) = match role {
-        MemberRole::Reader => {
-            let invitation = request.run(ReadOnlyInviteCommand(command)).await?;
-            (invitation.ticket, invitation.outdated)
-        }
-        MemberRole::Writer => (request.run(WriterInviteCommand(command)).await?, Vec::new()),
-        MemberRole::Admin => (request.run(command).await?, Vec::new()),
+    let command = InviteCommand {
+        role,
+        uses: 1,
+        expires_s,
+        only_token: false,
     };
+    let ticket = request.run(command).await?;
     let folder = request.cell_name().unwrap_or("cell");
     let message = html! {
         p { strong { "Install cellfs on the new machine, and run this there:" } }
         (copyable(&format!("cellfs mount ~/{folder} --join {ticket}")))
         p { (name(opening)) }
         p { "The command works once, within " (format_seconds(expires_s)) ". Whoever has it can join, so pass it on privately. The machine then appears below." }
-        @if !outdated.is_empty() { p { "These members refuse read-only machines until they are upgraded: " (names(&outdated)) } }
     };
     Ok(ActionOutcome::done(PageAddress::new("cell"), &message))
 }

@@ -19,12 +19,13 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The parameters of a new ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteCommand {
+    /// What the new members may do.
+    pub role: MemberRole,
     /// The number of nodes allowed to join.
     pub uses: u32,
     /// The lifetime in seconds.
     pub expires_s: u64,
     /// Return only the token, for use with `--join HOST`.
-    #[serde(default)]
     pub only_token: bool,
 }
 command!(InviteCommand, "invite" => String);
@@ -59,7 +60,6 @@ pub struct MemberEntry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addr: Option<String>,
     /// Unix time of the last membership change, or 0 for a pending node.
-    #[serde(default)]
     pub since: i64,
     /// Whether the member joined with a ticket that was used more often than it allows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -71,26 +71,6 @@ pub struct MemberEntry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<MemberRole>,
 }
-
-/// A ticket for read-only members.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReadOnlyTicket {
-    /// The ticket line, or only the token.
-    pub ticket: String,
-    /// The names of the members whose release refuses connections of read-only members.
-    pub outdated: Vec<String>,
-}
-
-/// Issues a ticket for read-only members. An older node would ignore a field of
-/// [`InviteCommand`], and would issue a ticket with full rights.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ReadOnlyInviteCommand(pub InviteCommand);
-command!(ReadOnlyInviteCommand, "invite-read-only" => ReadOnlyTicket);
-
-/// Issues a ticket for writers. Like [`ReadOnlyInviteCommand`], it is a command that an older node refuses.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct WriterInviteCommand(pub InviteCommand);
-command!(WriterInviteCommand, "invite-writer" => String);
 
 /// Returns the ticket that `cellfs mount` prints for a script. It admits one administrator, and is the same until it is
 /// used.
@@ -124,13 +104,7 @@ impl MemberService {
         self.serve_secret_commands(table);
         self.serve_ticket_commands(table);
         table.add(self, |this, command: InviteCommand| async move {
-            this.invite(MemberRole::Admin, command).await
-        });
-        table.add(self, |this, WriterInviteCommand(command)| async move {
-            this.invite(MemberRole::Writer, command).await
-        });
-        table.add(self, |this, ReadOnlyInviteCommand(invite)| async move {
-            this.invite_read_only(invite).await
+            this.invite(command).await
         });
         table.add(self, |this, MountTicketCommand| async move {
             this.refuse_if_named()?;
@@ -153,7 +127,7 @@ impl MemberService {
         });
     }
 
-    async fn invite(&self, role: MemberRole, what: InviteCommand) -> CommandResult<String> {
+    async fn invite(&self, what: InviteCommand) -> CommandResult<String> {
         if what.only_token {
             // A token alone would not tell the new machine that the cell is a named one.
             self.refuse_if_named()?;
@@ -161,26 +135,12 @@ impl MemberService {
         let expires = Duration::from_secs(what.expires_s);
         let ticket = self
             .require_peers()?
-            .invite_as(role, what.uses, expires)
+            .invite_as(what.role, what.uses, expires)
             .await?;
         Ok(if what.only_token {
             ticket.token.to_string()
         } else {
             ticket.to_string()
-        })
-    }
-
-    pub(crate) async fn invite_read_only(
-        &self,
-        what: InviteCommand,
-    ) -> CommandResult<ReadOnlyTicket> {
-        let peers = self.require_peers()?;
-        let ticket = self.invite(MemberRole::Reader, what).await?;
-        let mut outdated = peers.members();
-        outdated.retain(|m| peers.is_member(m.node) && self.predates_settings(m.node));
-        Ok(ReadOnlyTicket {
-            ticket,
-            outdated: outdated.into_iter().map(|member| member.name).collect(),
         })
     }
 }

@@ -30,7 +30,6 @@ pub struct UrlCommand {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
     /// Whether the token allows pushing.
-    #[serde(default)]
     pub write: bool,
     /// The host, with an optional port. Chosen by the node if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -86,7 +85,6 @@ pub struct TokenSummary {
     /// The volume. Null for all volumes.
     pub volume: Option<VolumeName>,
     /// The current name of the volume.
-    #[serde(default)]
     pub volume_name: Option<VolumeName>,
     /// The file or directory that confines the token. Empty for the whole volume.
     pub path: VolumePath,

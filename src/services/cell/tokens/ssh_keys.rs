@@ -104,13 +104,11 @@ command!(ListSshKeysCommand, "ssh keys" => SshKeyReport);
 
 /// Asks for the public host key.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct HostKeyCommand;
+pub struct HostKeyCommand {
+    /// Whether to return the key of clients without Ed25519.
+    pub ecdsa: bool,
+}
 command!(HostKeyCommand, "ssh host-key" => SshPublicKey);
-
-/// Asks for the public host key of clients without Ed25519.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct EcdsaHostKeyCommand;
-command!(EcdsaHostKeyCommand, "ssh ecdsa-host-key" => SshPublicKey);
 
 impl TokenService {
     pub(super) fn serve_key_commands(self: &Arc<Self>, table: &mut CommandTable) {
@@ -129,11 +127,12 @@ impl TokenService {
             let unreached = Vec::new();
             Ok(SshKeyReport { keys, unreached })
         });
-        table.add(self, |this, HostKeyCommand| async move {
-            this.describe_host_key(this.host_key().main_key())
-        });
-        table.add(self, |this, EcdsaHostKeyCommand| async move {
-            this.describe_host_key(&this.host_key().ecdsa_key())
+        table.add(self, |this, HostKeyCommand { ecdsa }| async move {
+            if ecdsa {
+                this.describe_host_key(&this.host_key().ecdsa_key())
+            } else {
+                this.describe_host_key(this.host_key().main_key())
+            }
         });
     }
 

@@ -43,7 +43,6 @@ command!(TagsCommand, "tags" => Vec<MemberTags>);
 
 /// A change of the layout. Absent fields stay as they are.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct LayoutChange {
     /// The cell's number of copies.
     pub copies: Option<CopyNumber>,

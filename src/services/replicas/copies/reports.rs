@@ -106,19 +106,14 @@ pub struct VolumeScrubReport {
     /// Number of damaged chunks, now marked as missing.
     pub damaged: u64,
     /// Number of damaged git packs.
-    #[serde(default)]
     pub damaged_packs: u64,
     /// Number of those packs that were replaced with intact ones.
-    #[serde(default)]
     pub repaired_packs: u64,
     /// Number of lost objects of small files and history that were fetched again.
-    #[serde(default)]
     pub fetched_objects: u64,
     /// Number of such objects that are known to be still lost.
-    #[serde(default)]
     pub missing_objects: u64,
     /// Number of large files that this node keeps, and that still lack chunks.
-    #[serde(default)]
     pub incomplete_files: u64,
     /// The duration.
     pub seconds: f64,
@@ -147,10 +142,8 @@ pub struct CopiesStatus {
     /// Content for which too few nodes can take a copy.
     pub unplaceable: FileTotal,
     /// The old versions with a number, each with the bytes that its successor lacks.
-    #[serde(default)]
     pub old_versions: FileTotal,
     /// The old versions with fewer copies on connected nodes than their number.
-    #[serde(default)]
     pub old_under: FileTotal,
     /// The copies that their owners have yet to fetch.
     pub moving: FileTotal,

@@ -32,7 +32,6 @@ pub struct SyncCommand {
     /// The level and the longest wait.
     pub demand: ConsistencyDemand,
     /// Another command asks, not the user, so the temporary files of saves go on waiting.
-    #[serde(default)]
     pub spares_saves: bool,
 }
 

@@ -40,7 +40,6 @@ command!(OrderCommand, "order" => OrderReport, NO_TIMEOUT);
 
 /// The answer to [`OrderCommand`].
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct OrderReport {
     /// The state after the change.
     #[serde(flatten)]

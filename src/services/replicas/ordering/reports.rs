@@ -12,7 +12,6 @@ use super::setup::RECOVER_HINT;
 
 /// The ordered directories of a cell, and their voters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct OrderingStatus {
     /// The directories.
     pub directories: Vec<OrderedDirectoryStatus>,
@@ -24,7 +23,6 @@ pub struct OrderingStatus {
 
 /// One ordered directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct OrderedDirectoryStatus {
     /// The name of the volume.
     pub volume: String,
@@ -36,7 +34,6 @@ pub struct OrderedDirectoryStatus {
 
 /// One voter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct VoterStatus {
     /// The node's id.
     pub node: String,
@@ -124,19 +121,6 @@ impl OrderingService {
             failure.map(|why| format!("this node cannot vote for the ordered directories: {why}")),
         );
         all.extend(self.list_lost_locks(&config));
-        for folder in self.folders.list_without_locks() {
-            if config
-                .directories
-                .iter()
-                .any(|(volume, _)| volume.as_str() == folder.volume)
-            {
-                let dir = folder.dir.display();
-                all.push(format!(
-                    "an older release has mounted {dir}, so files in its ordered directories cannot be opened or locked; \
-                     run cellfs umount {dir}, and mount it again"
-                ));
-            }
-        }
         all
     }
 

@@ -115,12 +115,6 @@ impl PinRules {
         volume.join("pins")
     }
 
-    /// Returns whether a release that knows format `version` can read the file at `path`.
-    pub fn is_readable_by(version: u64, path: &Path) -> bool {
-        let bytes = std::fs::read(path).unwrap_or_default();
-        version >= u64::from(format::PINS) || bytes.first() != Some(&format::PINS)
-    }
-
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let name = |error: io::Error| {
             let remedy = match error.kind() {
@@ -407,10 +401,8 @@ mod tests {
         std::fs::write(&path, b"cellfsP1").unwrap();
         assert!(PinRules::open(&path).unwrap().is_empty());
         std::fs::write(&path, b"cellfsP1-\0+a/\xff\0").unwrap();
-        assert!(PinRules::is_readable_by(1, &path));
         let mut converted = PinRules::open(&path).unwrap();
         converted.set(b"b", Some(true)).unwrap();
-        assert!(!PinRules::is_readable_by(1, &path) && PinRules::is_readable_by(2, &path));
         assert_eq!(std::fs::read(&path).unwrap()[0], 2);
         let rules = [(&b""[..], false), (&b"a/\xff"[..], true), (&b"b"[..], true)];
         let rules = BTreeMap::from(rules.map(|(path, kept)| (path.to_vec(), kept)));
