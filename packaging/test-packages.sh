@@ -1,31 +1,35 @@
 #!/usr/bin/env bash
 # Tests the packages and the container. Needs Debian, and root or sudo. Installs the tools that are missing.
 #
-#   packaging/test-packages.sh [--program FILE] [--arm64-program FILE]
-#                              [walkthrough|containers|debian|files|arm64]...
+#   packaging/test-packages.sh [--program FILE] [--arm64-program FILE] [--old-program FILE]
+#                              [walkthrough|containers|debian|files|arm64|upgrade]...
 #
 # Without a part, the first four run. Without --program, the script makes a debug build. Each part
 # runs in namespaces of its own, with its own Docker daemon or systemd, and without a route out.
 #
 # The part arm64 runs a cell of this x86-64 machine and an emulated one, and needs micromamba.
 # Without --arm64-program, it first runs `packaging/build.sh --arch arm64 --glibc 2.28`.
+#
+# The part upgrade takes a running cell from the package of --old-program, release 0.4.0, to the new package.
 set -euo pipefail
 umask 022
 cd "$(dirname "$0")/.."
 # shellcheck source=packaging/common.sh
 . packaging/common.sh
 
-program='' arm64_program='' parts=()
+program='' arm64_program='' old_program='' parts=()
 while [ $# != 0 ]; do
     case $1 in
     --program) program=$(cd "$caller_directory" && realpath -e "${2:?--program needs a file}") && shift || exit 2 ;;
     --arm64-program) arm64_program=$(cd "$caller_directory" && realpath -e "${2:?--arm64-program needs a file}") && shift || exit 2 ;;
-    walkthrough | containers | debian | files | arm64) parts+=("$1") ;;
+    --old-program) old_program=$(cd "$caller_directory" && realpath -e "${2:?--old-program needs a file}") && shift || exit 2 ;;
+    walkthrough | containers | debian | files | arm64 | upgrade) parts+=("$1") ;;
     *) help_or_refuse "$1" ;;
     esac
     shift
 done
 [ ${#parts[@]} != 0 ] || parts=(walkthrough containers debian files)
+[[ -n $old_program || " ${parts[*]} " != *" upgrade "* ]] || die 'The part upgrade needs --old-program FILE.'
 
 # shellcheck source=packaging/toolchain.sh
 . packaging/toolchain.sh
@@ -44,7 +48,7 @@ if [ -z "$program" ]; then
 fi
 if [ "$EUID" != 0 ]; then
     run_tests_as_root packaging/test-packages.sh --program "$program" \
-        ${arm64_program:+--arm64-program "$arm64_program"} "${parts[@]}"
+        ${arm64_program:+--arm64-program "$arm64_program"} ${old_program:+--old-program "$old_program"} "${parts[@]}"
     exit
 fi
 

@@ -1,7 +1,7 @@
 #!/bin/bash
-# Upgrades a cell with open conflicts node by node while all nodes write, and checks the result. Then
-# checks that the older program is refused. Needs root, jq and two programs.
-# usage: rolling.sh OLD-CELLFS CELLFS, where the older program is release 0.2.0 or 0.3.0
+# Upgrades a running cell node by node under writes, with the commands that `cellfs node restart` prints.
+# Checks that nothing is lost, and that the nodes converge. Needs root, jq and two programs.
+# usage: rolling.sh OLD-CELLFS CELLFS, where the older program is release 0.4.0
 set -eu
 cd "$(dirname "$0")/../.."
 # shellcheck source=packaging/common.sh
@@ -14,126 +14,126 @@ cd "$caller_directory"
 ip link set lo up
 old=$(realpath "$1")
 new=$(realpath "$2")
-latest_rules=$("$new" version --json | jq .disk.merge)
 top=$(mktemp -d)
 cd "$top"
+# Root's named cells have their states below this directory.
+mount -t tmpfs tmpfs /var/lib
+odd="$top/it's a \$folder; too"
 writers=()
 on() { "$1" "${@:3}" --state "$top/s$2"; }
-up() { mkdir -p "f$2" && on "$1" "$2" mount "$top/f$2" --listen "127.0.0.1:2874$2" --name "n$2" "${@:3}"; }
+up() { on "$1" "$2" mount "$top/f$2" --listen "127.0.0.1:2874$2" --name "n$2" "${@:3}"; }
 end() {
   touch stop
   for pid in "${writers[@]}"; do wait "$pid" || true; done
-  for n in 1 2 3 4; do on "$new" $n umount --all >/dev/null 2>&1 || umount -l "f$n" 2>/dev/null || true; done
+  for n in 1 2 3; do on "$new" $n node stop >/dev/null 2>&1 || umount -l "f$n" 2>/dev/null || true; done
+  "$new" node stop --cell trip >/dev/null 2>&1 || true
   rm -rf --one-file-system "$top"
 }
 trap end EXIT
 fail() { echo "wrong: $*" && exit 1; }
 soon() {
-  local limit=$((SECONDS + 90))
+  local limit=$((SECONDS + 120))
   until "$@"; do
-    [ $SECONDS -lt $limit ] || fail "not within 90 s: $*"
+    [ $SECONDS -lt $limit ] || fail "not within 120 s: $*"
     sleep 0.3
   done
 }
 agree() {
-  for n in 1 2 3; do on "$new" $n status --json; done |
-    jq -es 'map(.volumes[0]) | length == 3 and (map(.heads) | unique | length) == 1 and all(.behind + .dirty == 0)' >/dev/null
+  for n in 1 2 3; do on "$1" $n status --json; done |
+    jq -es 'map(.volumes[] | select(.name == "cell"))
+      | length == 3 and (map(.heads) | unique | length) == 1 and all(.behind + .dirty == 0)' >/dev/null
 }
-# Prints the members that a status calls too old.
-too_old() { jq -r '.warnings[] | select(test("too old"))' | grep -o 'n[1-3]' | sort | xargs; }
+# names NODE MEMBERS: the node's status asks for the upgrade of exactly these members.
 names() {
   local status
-  status=$(on "$new" "$1" status --json) && [ "$(too_old <<<"$status")" = "$2" ]
+  status=$(on "$new" "$1" status --json) || return
+  [ "$(jq -r '.warnings[] | select(test("upgrade"; "i"))' <<<"$status" | grep -ow 'n[1-3]' | sort -u | xargs)" = "$2" ]
 }
-has_switched() { [ "$(git -C "s$1/volumes/cell/git" show "$(on "$new" "$1" status --json | jq -r '.volumes[0].heads[0].id'):head" 2>/dev/null | od -An -tu1 -N1)" -eq "$latest_rules" ] 2>/dev/null; }
-describe() { (cd "f$1/kept" && stat -c '%n %y %a' -- * && sha256sum -- *); }
-save() {
-  printf '// options\n{\n"a": %s,\n"m": 0,\n"b": %s\n}\n' "$3" "$4" >"f$1/$2/comment.json"
-  printf '%s\n' "$3" m "$4" >"f$1/$2/text"
-  echo "$3$4" >"f$1/$2/word"
-  echo "MANIFEST-$3$4" | tee "f$1/$2/MANIFEST-$3$4" >"f$1/$2/CURRENT"
+describe_files() { (cd "f$1/kept" && stat -c '%n %y %a' -- * && sha256sum -- *); }
+# describe_node PROGRAM FLAG...: prints what a stop and a new start must keep.
+describe_node() {
+  "$1" status --json "${@:2}" | jq -c '[.node, .name, .listen, .mounts]'
+  "$1" config --json "${@:2}" | jq -c '.settings[] | select(.key | IN("upload-rate", "keep", "checkout")) | [.key, .value]'
+  findmnt -rno TARGET,OPTIONS -t fuse.cellfs | sort
 }
-list_stores() { on "$new" "$1" conflicts --json | jq -r '.conflicts[] | select(.store) | .path'; }
-diverge() {
-  mkdir "f1/$2"
-  save 1 "$2" 0 0
-  on "$1" 1 sync >/dev/null
-  on "$1" 2 node pause >/dev/null
-  save 1 "$2" 1 0
-  save 2 "$2" 0 2
-  on "$1" 2 node resume >/dev/null
-  soon agree
-}
+# refuses TEXT COMMAND...: leaves the command's output in $said.
 refuses() {
-  local said
   if said=$("${@:2}" 2>&1); then fail "not refused: ${*:2}"; fi
   grep -q "$1" <<<"$said" || fail "${*:2}: $said"
-  echo "refused: $said"
 }
 
-up "$old" 1 >/dev/null
-for n in 2 3; do up "$old" $n --join "$(on "$old" 1 invite)" >/dev/null; done
-echo '*.json merge=json' >f1/.gitattributes
-diverge "$old" kept
-before=$(describe 1)
-view=$(on "$old" 1 status --json | jq -r '.volumes[0].view')
-git clone -q "$(on "$old" 1 url | tail -n 1)" clone
-grep -q "word.conflict-" <<<"$before" || fail "the old cell has no conflict: $before"
+# upgrade FOLDER FLAG...: switches the node that the flags name, while a file in its folder is open.
+upgrade() {
+  local before process
+  before=$(describe_node "$old" "${@:2}")
+  process=$("$old" status --json "${@:2}" | jq .pid)
+  refuses 'cellfs node restart' "$new" status "${@:2}"
+  refuses 'keeps running' "$new" node restart "${@:2}"
+  echo "$said"
+  [ "$("$old" status --json "${@:2}" | jq .pid)" = "$process" ] || fail 'the refusal has ended the node'
+
+  exec 3>"$1/open-in-$1"
+  echo 'never closed' >&3
+  # The folder is away for a moment, so its writer waits.
+  (cd / && flock -o "$top/$1.turn" bash -ec "$(grep '^  ' <<<"$said")" >/dev/null 3>&-)
+  exec 3>&-
+  diff <(echo "$before") <(describe_node "$new" "${@:2}") || fail 'the node has changed'
+  [ "$(cat "$1/open-in-$1")" = 'never closed' ] || fail 'the open file is lost'
+  refuses 'another release' "$old" status "${@:2}"
+}
+
+"$old" mount trip --cell trip --listen 127.0.0.1:28744 >/dev/null
+upgrade trip --cell trip
+
+up "$old" 1 --upload-rate 50M >/dev/null
+on "$old" 1 mount "$odd" --volume docs -o ro,noexec,level=all >/dev/null
+echo 'checkout = "plain"' >n2.toml
+up "$old" 2 --join "$(on "$old" 1 invite)" --config n2.toml >/dev/null
+CELLFS_KEEP=pinned up "$old" 3 --join "$(on "$old" 1 invite)" >/dev/null
+
+mkdir f1/kept
+echo 0 >f1/kept/word
+on "$old" 1 sync >/dev/null
+on "$old" 2 node pause >/dev/null
+for n in 1 2; do echo $n >f$n/kept/word; done
+on "$old" 2 node resume >/dev/null
+soon agree "$old"
+kept=$(describe_files 1)
+grep -q "word.conflict-" <<<"$kept" || fail "the old cell has no conflict: $kept"
+git clone -q "$(on "$old" 1 volume url | tail -n 1)" clone
+
 for n in 1 2 3; do
   (for ((i = 1; ; i++)); do
     [ ! -e stop ] || break
-    echo "$i" >>"f$n/log$n"
-    echo "$n $i" >"f$n/contested"
+    flock "f$n.turn" sh -ec "echo $i >>f$n/log$n; echo $n $i >f$n/contested"
     echo "$i" >"count$n"
     sleep 0.2
   done) &
   writers+=($!)
 done
 
-on "$new" 1 node restart >/dev/null
+upgrade f1 --state "$top/s1"
 soon names 1 'n2 n3'
-# Before the switch, a node can go back.
-on "$old" 1 node restart >/dev/null
-on "$new" 1 node restart >/dev/null
-on "$new" 2 node restart >/dev/null
+refuses 'another release' on "$old" 1 node restart
+upgrade f2 --state "$top/s2"
 soon names 1 n3
 soon names 2 n3
-sleep 3
-! has_switched 1 || fail 'the cell has switched without n3'
-cp -a s3 old-state
-on "$new" 3 node restart >/dev/null
-for n in 1 2 3; do soon has_switched $n; done
+upgrade f3 --state "$top/s3"
+# From now on, a restart keeps the folders.
+on "$new" 1 node restart
 sleep 2
 touch stop
 for pid in "${writers[@]}"; do wait "$pid" || fail 'a write has failed'; done
 writers=()
-soon agree
+soon agree "$new"
 
 for n in 1 2 3; do
   soon names $n ''
   soon diff -r -x .cellfs f1 "f$n"
-  [ "$(describe $n)" = "$before" ] || fail "the switch has changed files on n$n: $(describe $n)"
-  [ -z "$(list_stores $n)" ] || fail "a meeting from before the switch has an entry on n$n"
+  [ "$(describe_files $n)" = "$kept" ] || fail "the upgrade has changed files on n$n: $(describe_files $n)"
   seq "$(cat "count$n")" | cmp - "f1/log$n" || fail "writes of n$n are lost"
   report=$(git -C "s$n/volumes/cell/git" fsck --strict --no-dangling 2>&1) || fail "$report"
 done
+soon cmp -s f1/log3 plain/cell/log3
 git -C clone pull -q --ff-only
-git -C s1/volumes/cell/git cat-file -e "$view"
-diverge "$new" later
-[ "$(find f1/later -name 'comment*' | wc -l)" = 1 ] || fail 'the new rules do not apply'
-[ "$(list_stores 3)" = later ] || fail 'a meeting after the switch has no entry'
-
-refuses 'too old' on "$old" 1 node restart
-refuses 'same release' up "$old" 4 --join "$(on "$new" 1 invite)"
-on "$new" 3 umount --all >/dev/null
-refuses 'later release' up "$old" 3
-# A member that returns from a backup with the older program cannot connect.
-rm -rf s3
-mv old-state s3
-up "$old" 3 >/dev/null
-is_told() { on "$old" 3 status | grep 'same release'; }
-soon is_told
-soon names 1 n3
-on "$new" 3 node restart >/dev/null
-soon agree
-echo 'the upgrade converges'
+echo "the upgrade converges, and keeps all $(cat f1/log[123] | wc -l) appended lines"

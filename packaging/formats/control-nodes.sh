@@ -5,22 +5,30 @@
 #   control-nodes stop    before a removal: the services stop
 #
 # A node that cannot switch keeps running its old program. Restarting it would break open files,
-# and failing would leave the package half installed, so the script only warns.
+# and failing would leave the package half installed, so the script only warns, and prints the
+# commands that finish the upgrade.
 set -u
 action=${1:?usage: control-nodes switch|stop}
 # A switch waits up to 45 s for programs that wait for content.
 limit=120
+
+# run_as USER COMMAND...
+run_as() {
+    owner=$1
+    shift
+    timeout "$limit" runuser -u "$owner" -- env -i PATH=/usr/bin:/bin \
+        HOME="$(getent passwd "$owner" | cut -d : -f 6)" XDG_RUNTIME_DIR="/run/user/$(id -u "$owner")" "$@" </dev/null
+}
 
 # manage USER ARGUMENT...: runs systemctl for that user's manager, or for the system's if USER is empty.
 manage() {
     owner=$1
     shift
     if [ -z "$owner" ]; then
-        timeout "$limit" systemctl "$@"
+        timeout "$limit" systemctl "$@" </dev/null
     else
-        timeout "$limit" runuser -u "$owner" -- \
-            env -i PATH=/usr/bin:/bin XDG_RUNTIME_DIR="/run/user/$(id -u "$owner")" systemctl --user "$@"
-    fi </dev/null
+        run_as "$owner" systemctl --user "$@"
+    fi
 }
 
 # A unit of the same name in another directory belongs to another installation.
@@ -35,15 +43,7 @@ control_service() {
     flag=${1:+ --user}
     is_packaged "$1" || return 0
     case $action in
-    switch)
-        manage "$1" daemon-reload
-        [ "$(manage "$1" is-active cellfs.service)" = active ] || return 0
-        manage "$1" reload cellfs.service || cat >&2 <<END
-Warning: the cellfs service${1:+ of $1} did not switch to the new program.
-\`journalctl$flag -u cellfs\` shows the cause. Fix it and run \`systemctl$flag reload cellfs\`,
-or close all files in the folder and run \`systemctl$flag restart cellfs\`.
-END
-        ;;
+    switch) manage "$1" daemon-reload ;;
     stop)
         manage "$1" disable --now cellfs.service ||
             echo "Warning: the cellfs service${1:+ of $1} did not stop. Run \`systemctl$flag stop cellfs\`." >&2
@@ -51,13 +51,25 @@ END
     esac
 }
 
-# Switches root's node if /etc/fstab or a command started it from the replaced program.
-switch_unmanaged_node() {
-    pid=$(cat /var/lib/cellfs/lock 2>/dev/null) || return 0
-    [ "$(readlink "/proc/$pid/exe")" = '/usr/bin/cellfs (deleted)' ] || return 0
-    ! grep -q '/cellfs\.service$' "/proc/$pid/cgroup" || return 0
-    timeout "$limit" /usr/bin/cellfs restart --state /var/lib/cellfs ||
-        echo "Warning: the node did not switch to the new program. Fix the cause and run \`cellfs restart\`." >&2
+# switch_node USER STATE
+switch_node() {
+    said=$(run_as "$1" /usr/bin/cellfs node restart --state "$2" 2>&1) && return
+    # A user's node must not control root's terminal.
+    printf 'Warning: the cellfs node of %s in %s did not switch to the new program.\n%s\n' "$1" "$2" "$said" |
+        tr -d '\000-\011\013-\037' >&2
+}
+
+# Switches each node that runs the replaced program, whoever has started it. A node has its state's lock open.
+switch_nodes() {
+    for process in /proc/[0-9]*; do
+        [ "$(readlink "$process/exe")" = '/usr/bin/cellfs (deleted)' ] || continue
+        # A container has another root, and so another program.
+        [ "$(stat -Lc %d:%i "$process/root")" = "$(stat -c %d:%i /)" ] || continue
+        user=$(id -nu "$(awk '/^Uid:/ { print $2 }' "$process/status")") || continue
+        find "$process/fd" -lname '*/lock' -printf '%l\n' 2>/dev/null | while read -r lock; do
+            [ ! -S "${lock%/lock}/control.sock" ] || switch_node "$user" "${lock%/lock}"
+        done
+    done
 }
 
 # On Debian, the administrator can forbid packages to control services. 104 means that no rule applies.
@@ -77,5 +89,5 @@ if [ -d /run/systemd/system ]; then
         user=$(id -nu "$uid") && control_service "$user"
     done
 fi
-[ "$action" != switch ] || switch_unmanaged_node
+[ "$action" != switch ] || switch_nodes
 exit 0

@@ -4,14 +4,6 @@
 # shellcheck source=packaging/tests/machines.sh
 . packaging/tests/machines.sh
 
-# follow MACHINE HEADING [PAGE]: runs a section of the manual, by default of install.md. The output goes to $output.
-follow() {
-    local commands
-    commands=$(section "${3:-install.md}" "$2")
-    quietly "$1" "${commands//TICKET/${ticket-}}"
-}
-quietly() { output=$(on "$@" 2>&1) || fail "on $1: $2"$'\n'"$output"; }
-
 main_process() { on "$1" 'systemctl show --value -p MainPID cellfs'; }
 user_process() { as_anna "$1" 'systemctl --user show --value -p MainPID cellfs'; }
 # The link ends in "(deleted)" while a process runs a program that was replaced.
@@ -178,6 +170,7 @@ test_upgrade() {
     offer two 2
     follow two 'Debian and Ubuntu'
     expect_in 'did not switch' "$output"
+    expect_in 'unknown key `mistake`' "$output"
     expect '/usr/bin/cellfs (deleted)' program_of two "$process"
     on two 'sed -i /^mistake/d /etc/cellfs.toml && systemctl reload cellfs'
     expect /usr/bin/cellfs program_of two "$process"

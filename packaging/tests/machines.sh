@@ -16,6 +16,14 @@ as_anna() {
     on "$1" "runuser -u anna -- env XDG_RUNTIME_DIR=/run/user/1234 bash -euo pipefail -c ${2@Q}"
 }
 
+# follow MACHINE HEADING [PAGE]: runs a section of the manual, by default of install.md. The output goes to $output.
+follow() {
+    local commands
+    commands=$(section "${3:-install.md}" "$2")
+    quietly "$1" "${commands//TICKET/${ticket-}}"
+}
+quietly() { output=$(on "$@" 2>&1) || fail "on $1: $2"$'\n'"$output"; }
+
 show_logs() {
     local machine
     for machine in "${!init_of[@]}"; do

@@ -25,7 +25,7 @@ install_tools() {
         case $part in
         walkthrough) tools+=("${roots[@]}" iptables:iptables) ;;
         containers) tools+=("${roots[@]}" iptables:iptables docker-compose:docker-compose) ;;
-        debian) tools+=("${roots[@]}" systemd-nspawn:systemd-container) ;;
+        debian | upgrade) tools+=("${roots[@]}" systemd-nspawn:systemd-container) ;;
         files) tools+=(lintian:lintian rpm:rpm man:man-db zsh:zsh fish:fish pipx:pipx fusermount3:fuse3) ;;
         arm64)
             tools+=(mmdebstrap:mmdebstrap qemu-system-aarch64:qemu-system-arm cpio:cpio depmod:kmod xz:xz-utils)
@@ -93,11 +93,21 @@ prepare_walkthrough() {
 
 prepare_containers() { prepare_walkthrough; }
 
-prepare_debian() {
+systemd_root() {
     debian_root systemd systemd-sysv,dbus,dbus-user-session,libpam-systemd,curl,inotify-tools,nodejs \
         'fuse3 git openssh-client rpm'
+}
+
+prepare_debian() {
+    systemd_root
     build_packages 1
     build_packages 2 deb rpm
+}
+
+prepare_upgrade() {
+    systemd_root
+    packaging/build.sh --program "$old_program" --out "$scratch/packages-old" deb
+    build_packages 2 deb
 }
 
 prepare_files() {
