@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cellfs_base::config::{ConfigLayer, OneOrMany};
+use cellfs_base::config::ConfigLayer;
 use cellfs_interfaces::http::{BulkConnectionHandler, CONNECTIONS_MAX, load_tls};
 use futures::future::BoxFuture;
 use tokio_rustls::server::StartHandshake;
@@ -93,7 +93,7 @@ fn check_remote_plain_http() {
     assert!(get(at(&open), refs, &headers).starts_with("HTTP/1.1 404"));
     // Only a named proxy can vouch for TLS.
     let layer = ConfigLayer {
-        trusted_proxy: Some(OneOrMany::One(REMOTE_IP.to_string())),
+        trusted_proxy: Some(vec![REMOTE_IP.to_string()]),
         ..ConfigLayer::default()
     };
     let proxy = layer.options(None).expect("valid").proxy;

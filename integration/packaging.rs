@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use cellfs_base::config::{ConfigLayer, KEYS};
+use cellfs_base::config::{ConfigLayer, list_keys};
 
 fn packaging(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -32,10 +32,8 @@ fn the_sample_configuration_has_every_key_and_is_valid() {
         .iter()
         .filter_map(|l| Some(l.split_once(" = ")?.0))
         .collect();
-    let mut known = KEYS.to_vec();
     named.sort_unstable();
-    known.sort_unstable();
-    assert_eq!(named, known);
+    assert_eq!(named, Vec::from_iter(list_keys()));
     let f = tempfile::NamedTempFile::new().expect("a file");
     fs::write(f.path(), keys.join("\n")).expect("written");
     let mut source = ConfigLayer::read(f.path()).expect("all keys together are valid");

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use cellfs_base::config::KEYS;
+use cellfs_base::config::list_keys;
 use harness::{program, run};
 
 use super::read_page;
@@ -40,7 +40,7 @@ impl HelpEntry {
     }
 
     fn is_setting(&self) -> bool {
-        self.long_flag().is_some_and(|flag| KEYS.contains(&flag))
+        list_keys().any(|key| self.long_flag() == Some(key))
     }
 }
 
@@ -408,7 +408,7 @@ fn cli_page_matches_the_help() {
 fn configuration_page_matches_the_help() {
     let mut settings = CommandHelp::read("cellfs mount").parameters;
     settings.retain(HelpEntry::is_setting);
-    for key in KEYS {
+    for key in list_keys() {
         let has_flag = settings.iter().any(|entry| entry.long_flag() == Some(key));
         assert!(has_flag, "`cellfs mount --help` lacks the setting {key}");
     }

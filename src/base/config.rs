@@ -1,11 +1,12 @@
 //! Builds validated node options. Precedence: default < file < environment < flag.
 //!
-//! The TOML keys are the long flag names. An unknown key is an error suggesting the nearest known
-//! key. The module starts nothing.
+//! [`ConfigLayer`] declares the settings. The TOML keys are the long flag names. An unknown key is an
+//! error suggesting the nearest known key. The module starts nothing.
 
 mod backups;
 mod error;
 mod file;
+mod keys;
 mod layer;
 pub mod paths;
 mod proxy;
@@ -14,12 +15,14 @@ mod secret;
 mod share;
 mod ssh;
 pub mod start_only;
+mod value_forms;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::Deserialize;
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
 
 use crate::cell_secret::CellSecret;
 use crate::id::VolumeName;
@@ -28,8 +31,9 @@ use crate::rate_limits::{RateLimits, parse_rate_limit};
 use crate::{duration, memory_budget, size};
 
 pub use error::ConfigError;
-pub use file::{KEYS, nearest_key};
-pub use layer::{ConfigLayer, OneOrMany};
+pub use file::read_table;
+pub use keys::{SECRET_KEYS, list_keys, nearest_key};
+pub use layer::{ConfigLayer, JOINING};
 pub use proxy::{ProxyOptions, PublicUrl};
 pub use reach::{ReachOptions, TcpProxy};
 pub use share::{ShareOptions, parse_weight, parse_zone};
@@ -51,42 +55,44 @@ pub const NODE_NAME_BYTES_MAX: usize = 256;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The format of log lines.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Human-readable text.
     #[default]
+    #[value(help = None)]
     Text,
     /// A JSON object per line.
+    #[value(help = None)]
     Json,
 }
 
 /// Selects the large files retained locally. The remaining files are fetched on demand.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KeepPolicy {
     /// The files that the layout assigns to the node, and every file without a number of copies.
     #[default]
+    #[value(help = None)]
     Share,
     /// Every file.
+    #[value(help = None)]
     All,
     /// Pinned files.
+    #[value(help = None)]
     Pinned,
     /// Pinned files, and files assigned to a tag of the node.
+    #[value(help = None)]
     Tagged,
     /// No file.
+    #[value(help = None)]
     None,
 }
 
 impl std::fmt::Display for KeepPolicy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Share => "share",
-            Self::None => "none",
-            Self::All => "all",
-            Self::Pinned => "pinned",
-            Self::Tagged => "tagged",
-        })
+        let value = self.to_possible_value().unwrap_or_default();
+        f.write_str(value.get_name())
     }
 }
 
@@ -173,80 +179,13 @@ pub struct NodeOptions {
 }
 
 impl ConfigLayer {
-    /// Reads a configuration file.
+    /// Returns the absolute path of the state directory.
     ///
     /// # Errors
-    /// Fails if the file is unreadable, is not TOML, has an unknown key or exposes a secret.
-    pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        file::read(&resolve_path("--config", path.to_owned())?)
-    }
-
-    /// Takes the settings that the file at `path` is to have.
-    ///
-    /// # Errors
-    /// Fails if a value has the wrong type.
-    pub fn from_table(path: &Path, table: toml::Table) -> Result<Self, ConfigError> {
-        file::parse_table(path, table)
-    }
-
-    /// Fills the unset values from the lower-priority layer `below`.
-    #[must_use]
-    pub fn over(self, below: Self) -> Self {
-        // The two ways to give the secret are one setting.
-        let (secret, secret_file) = match (self.secret, self.secret_file) {
-            (None, None) => (below.secret, below.secret_file),
-            given => given,
-        };
-        Self {
-            secret,
-            secret_file,
-            checkout: self.checkout.or(below.checkout),
-            content_dir: self.content_dir.or(below.content_dir),
-            backups: self.backups.or(below.backups),
-            ssh_listen: self.ssh_listen.or(below.ssh_listen),
-            ssh_socket: self.ssh_socket.or(below.ssh_socket),
-            ssh_key: self.ssh_key.or(below.ssh_key),
-            ssh_key_file: self.ssh_key_file.or(below.ssh_key_file),
-            ssh_host_key: self.ssh_host_key.or(below.ssh_host_key),
-            join: self.join.or(below.join),
-            join_timeout: self.join_timeout.or(below.join_timeout),
-            token: self.token.or(below.token),
-            volume: self.volume.or(below.volume),
-            state: self.state.or(below.state),
-            listen: self.listen.or(below.listen),
-            tls_cert: self.tls_cert.or(below.tls_cert),
-            tls_key: self.tls_key.or(below.tls_key),
-            tls_self_signed: self.tls_self_signed.or(below.tls_self_signed),
-            plain_http: self.plain_http.or(below.plain_http),
-            public_url: self.public_url.or(below.public_url),
-            trusted_proxy: self.trusted_proxy.or(below.trusted_proxy),
-            trust_loopback: self.trust_loopback.or(below.trust_loopback),
-            before_accept: self.before_accept.or(below.before_accept),
-            name: self.name.or(below.name),
-            read_only: self.read_only.or(below.read_only),
-            options: self.options.or(below.options),
-            keep: self.keep.or(below.keep),
-            cache_size: self.cache_size.or(below.cache_size),
-            memory_budget: self.memory_budget.or(below.memory_budget),
-            copies: self.copies.or(below.copies),
-            zone: self.zone.or(below.zone),
-            weight: self.weight.or(below.weight),
-            disk_reserve: self.disk_reserve.or(below.disk_reserve),
-            rebalance_rate: self.rebalance_rate.or(below.rebalance_rate),
-            upload_rate: self.upload_rate.or(below.upload_rate),
-            download_rate: self.download_rate.or(below.download_rate),
-            limit_local: self.limit_local.or(below.limit_local),
-            advertise: self.advertise.or(below.advertise),
-            forward: self.forward.or(below.forward),
-            forward_rate: self.forward_rate.or(below.forward_rate),
-            mdns: self.mdns.or(below.mdns),
-            discoverable: self.discoverable.or(below.discoverable),
-            discover: self.discover.or(below.discover),
-            port_mapping: self.port_mapping.or(below.port_mapping),
-            tcp_proxy: self.tcp_proxy.or(below.tcp_proxy),
-            log: self.log.or(below.log),
-            log_format: self.log_format.or(below.log_format),
-        }
+    /// Fails if the path starts at an unknown home directory.
+    pub fn state_dir(&self) -> Result<PathBuf, ConfigError> {
+        let state = self.state.clone().unwrap_or_else(paths::default_state);
+        resolve_path("--state", state)
     }
 
     /// Validates the values and applies the defaults.
@@ -260,7 +199,7 @@ impl ConfigLayer {
         let ssh = SshOptions::parse(&self)?;
         let reach = ReachOptions::parse(&self)?;
         let backups = backups::parse(&self, dir.is_some())?;
-        let checkout = self.checkout.filter(|dir| !dir.as_os_str().is_empty());
+        let state = self.state_dir()?;
         let rate_limits = RateLimits {
             upload: parse_option("--upload-rate", &self.upload_rate, parse_rate_limit)?.flatten(),
             download: parse_option("--download-rate", &self.download_rate, parse_rate_limit)?
@@ -268,7 +207,6 @@ impl ConfigLayer {
             limit_local: self.limit_local.unwrap_or(false),
         };
         let volume = self.volume.unwrap_or_else(|| VOLUME.to_owned());
-        let state = resolve_path("--state", self.state.unwrap_or_else(paths::default_state))?;
         let tls = match (self.tls_cert, self.tls_key) {
             (Some(cert), Some(key)) => Some(TlsFiles {
                 cert: resolve_path("--tls-cert", cert)?,
@@ -287,7 +225,7 @@ impl ConfigLayer {
         };
         Ok(NodeOptions {
             dir: dir.map(|dir| resolve_path("folder", dir)).transpose()?,
-            join: self.join.map(Vec::from).unwrap_or_default(),
+            join: self.join.unwrap_or_default(),
             join_timeout: parse_option("--join-timeout", &self.join_timeout, duration::parse)?
                 .map_or(JOIN_TIMEOUT, Duration::from_secs),
             token: self.token,
@@ -295,14 +233,8 @@ impl ConfigLayer {
             backups,
             takes_new_identity: false,
             may_change_cell: false,
-            checkout: checkout
-                .map(|dir| resolve_path("--checkout", dir))
-                .transpose()?,
-            content_dir: self
-                .content_dir
-                .filter(|dir| !dir.as_os_str().is_empty())
-                .map(|dir| resolve_path("--content-dir", dir))
-                .transpose()?,
+            checkout: resolve_unless_empty("--checkout", self.checkout)?,
+            content_dir: resolve_unless_empty("--content-dir", self.content_dir)?,
             ssh,
             reach,
             volume: volume.parse().map_err(|_| {
@@ -321,7 +253,7 @@ impl ConfigLayer {
             before_accept: before_accept(self.before_accept)?,
             name: node_name(self.name)?,
             read_only: self.read_only.unwrap_or(false) || backups.is_some(),
-            mount: mount_options(self.options)?,
+            mount: mount_options(&self.options)?,
             keep: if backups.is_some() {
                 KeepPolicy::All
             } else {
@@ -334,7 +266,7 @@ impl ConfigLayer {
                 parse_memory_budget,
             )?
             .unwrap_or(memory_budget::DEFAULT_BYTES),
-            copies: copies(self.copies)?,
+            copies: copies(self.copies_before_drop)?,
             share,
             rate_limits,
             log: self.log.unwrap_or_else(|| LOG.to_owned()),
@@ -368,10 +300,15 @@ fn parse_memory_budget(text: &str) -> Result<u64, &'static str> {
     }
 }
 
-fn mount_options(configured: Option<OneOrMany>) -> Result<MountOptions, ConfigError> {
-    let lists = configured.map(Vec::from).unwrap_or_default();
+/// Lists the words of a setting, each of whose values may be a list with commas.
+fn split_lists(lists: &Option<Vec<String>>) -> impl Iterator<Item = &str> {
+    let words = lists.iter().flatten().flat_map(|list| list.split(','));
+    words.map(str::trim)
+}
+
+fn mount_options(configured: &Option<Vec<String>>) -> Result<MountOptions, ConfigError> {
     let mut out = MountOptions::default();
-    for word in lists.iter().flat_map(|l| l.split(',')).map(str::trim) {
+    for word in split_lists(configured) {
         let why = match out.set(word) {
             Ok(true) => continue,
             _ if word.is_empty() => continue,
@@ -407,6 +344,12 @@ fn resolve_path(key: &'static str, path: PathBuf) -> Result<PathBuf, ConfigError
     let value = path.display().to_string();
     let path = paths::expand_home(path).map_err(|why| bad_value(key, value, why))?;
     Ok(std::path::absolute(&path).unwrap_or(path))
+}
+
+/// Like [`resolve_path`], for a setting that an empty value switches off.
+fn resolve_unless_empty(key: &'static str, path: Option<PathBuf>) -> Result<Option<PathBuf>, ConfigError> {
+    let path = path.filter(|path| !path.as_os_str().is_empty());
+    path.map(|path| resolve_path(key, path)).transpose()
 }
 
 /// Reads the text file that the setting `key` names.
@@ -472,7 +415,7 @@ mod tests {
             plain_http: Some(false),
             ..ConfigLayer::default()
         };
-        let o = flags.over(file).options(None).expect("good");
+        let o = flags.over(&file).options(None).expect("good");
         assert_eq!(
             (o.volume.as_str(), o.name.as_str(), o.plain_http),
             ("b", "n", false)
@@ -481,6 +424,19 @@ mod tests {
         assert_eq!(o.listen.to_string(), "0.0.0.0:3838");
         assert_eq!(o.log_format, LogFormat::Json);
         assert!(o.state.is_absolute());
+    }
+
+    #[test]
+    fn a_secret_replaces_a_lower_secret_file_and_paths_keep_their_bytes() {
+        let path = <std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(b"/b\xfcro");
+        let flags = ConfigLayer {
+            secret: Some("given".to_owned().into()),
+            checkout: Some(path.into()),
+            ..ConfigLayer::default()
+        };
+        let file = ConfigLayer::read(write("secret-file = 'f'\ncheckout = '/c'").path()).unwrap();
+        assert_eq!(flags.over(&file), flags);
+        assert_eq!(file.over(&flags), file);
     }
 
     #[test]
@@ -521,7 +477,7 @@ mod tests {
     fn values_are_validated_and_listen_forms_parse() {
         let wrong = [
             ConfigLayer {
-                copies: Some(0),
+                copies_before_drop: Some(0),
                 ..ConfigLayer::default()
             },
             ConfigLayer {

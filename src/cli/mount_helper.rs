@@ -14,6 +14,7 @@ use cellfs_base::mount_table::{self, SOURCE_PREFIX};
 use cellfs_control::failure::{CommandError, CommandResult};
 use clap::{Arg, Args};
 
+use super::config::keys::has_name;
 use super::mount_point;
 use super::output::print_note;
 use super::start::MountArgs;
@@ -27,7 +28,7 @@ const NO_VOLUME: [&str; 3] = ["none", "cellfs", "-"];
 fn mount_flag(name: &str) -> Option<Arg> {
     let command = MountArgs::augment_args(clap::Command::new("mount"));
     let mut flags = command.get_arguments();
-    let flag = flags.find(|flag| flag.get_long() == Some(name))?;
+    let flag = flags.find(|flag| has_name(flag, name))?;
     flag.get_action().takes_values().then(|| flag.clone())
 }
 
@@ -198,6 +199,8 @@ mod tests {
         );
         let own = of("mount.cellfs none /mnt -t fuse.cellfs -r").unwrap();
         assert_eq!(own.unwrap(), "cellfs mount /mnt -o ro");
+        let former = of("mount.cellfs none /mnt -o copies=2").unwrap();
+        assert_eq!(former.unwrap(), "cellfs mount /mnt --copies 2");
         assert_eq!(of("mount.cellfs none /mnt -f").unwrap(), None);
         assert!(!is_mount_helper(&["/usr/bin/cellfs".into()]));
     }

@@ -203,7 +203,7 @@ fn start(
     remembered.describe_start(process.matches, &options)?;
     refuse_start_in_backup(&options.state)?;
     wait_for_socket_of_killed_node(&options.state);
-    if args.joining.new_identity {
+    if args.new_identity {
         prepare_new_identity(args, &mut options)?;
     }
     let adds_to_running =
@@ -239,7 +239,7 @@ fn start(
         options.dir = Some(dir);
     }
     if args.detached {
-        return run_detached(options, args.joining.yes.clone(), remembered, process);
+        return run_detached(options, args.yes.clone(), remembered, process);
     }
     if args.foreground {
         if ControlClient::try_connect(&options.state)?.is_some() {
@@ -253,7 +253,7 @@ fn start(
             }
             None => remembered.store_when_ready(screen),
         };
-        let readiness = ReadinessReporter::new(screen, args.joining.yes.clone());
+        let readiness = ReadinessReporter::new(screen, args.yes.clone());
         return run(options, readiness, process);
     }
 
@@ -343,9 +343,9 @@ fn use_running_node(
     let mut has_joined = false;
     if !options.join.is_empty() {
         let has_moved =
-            options.may_change_cell && lone_join::change_cell(options, args.joining.yes.clone())?;
+            options.may_change_cell && lone_join::change_cell(options, args.yes.clone())?;
         // With `join` only in the configuration file, mounting twice is still an error.
-        has_joined = has_moved || reconnect_running_node(options)? && !args.joining.join.is_empty();
+        has_joined = has_moved || reconnect_running_node(options)? && args.flags.join.is_some();
     }
     if !has_joined && adoption.wish != AdoptionWish::Adopt && !adoption.moves_originals {
         return Ok(false);

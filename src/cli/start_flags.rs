@@ -1,10 +1,10 @@
 //! The flags that apply when a node starts: those that it remembers, and those that a running node would ignore.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use cellfs_base::config::{ConfigError, ConfigLayer, NodeOptions};
+use cellfs_base::config::{ConfigLayer, NodeOptions};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::{StartupEvent, StartupListener};
@@ -13,59 +13,42 @@ use cellfs_services::health::commands::StartSettingsCommand;
 use clap::ArgMatches;
 
 use super::config::exposure::NodeExposure;
-use super::config::last_start::{LastStart, SettingSources};
+use super::config::last_start::{LastStart, SettingSources, list_values};
 use super::config::stored::StoredSettings;
+
+/// The settings whose flags hold for later starts too.
+const REMEMBERED_KEYS: [&str; 4] = ["name", "keep", "backups", "trust-loopback"];
 
 /// What a start stores once it has succeeded: the flags that later starts take, and the record of the start.
 #[derive(Clone, Debug)]
 pub(super) struct RememberedFlags {
     state: PathBuf,
-    /// The stored settings that apply to this start.
-    pub(super) stored: ConfigLayer,
     /// The new values of the remembered flags.
     changes: BTreeMap<&'static str, Vec<String>>,
     /// The record, and the warning if the start is more open than the last one.
     start: Option<(LastStart, Option<String>)>,
 }
 
-/// Returns the values of the flags that are remembered.
-fn list_remembered(layer: &ConfigLayer) -> [(&'static str, Option<String>); 4] {
-    [
-        ("name", layer.name.clone()),
-        ("keep", layer.keep.map(|keep| keep.to_string())),
-        ("backups", layer.backups.clone()),
-        (
-            "trust-loopback",
-            layer.trust_loopback.map(|trusts| trusts.to_string()),
-        ),
-    ]
-}
-
 impl RememberedFlags {
-    /// Reads the stored values. A value in the configuration file ends the memory of a flag, so that removing the
+    /// Notes the flags to store. A value in the configuration file ends the memory of a flag, so that removing the
     /// line later means the default.
-    pub(super) fn read(
-        state: &Path,
-        flags: &ConfigLayer,
-        file: &ConfigLayer,
-    ) -> Result<Self, ConfigError> {
+    pub(super) fn new(state: PathBuf, flags: &ConfigLayer, file: &ConfigLayer) -> Self {
+        let flags = flags.to_table();
+        let file = file.to_table();
         let mut changes = BTreeMap::new();
-        for ((key, flag), (_, line)) in list_remembered(flags)
-            .into_iter()
-            .zip(list_remembered(file))
-        {
+        for key in REMEMBERED_KEYS {
+            let flag = flags.get(key).map(list_values);
             // A restart repeats flags that were stored already, and that `cellfs config` may have changed since.
             let is_repeated = flag.is_some() && takes_over();
-            if !is_repeated && (flag.is_some() || line.is_some()) {
-                changes.insert(key, Vec::from_iter(flag));
+            if !is_repeated && (flag.is_some() || file.contains_key(key)) {
+                changes.insert(key, flag.unwrap_or_default());
             }
         }
-        Ok(Self {
-            state: state.to_owned(),
-            stored: StoredSettings::of(state).read()?,
+        Self {
+            state,
             changes,
             start: None,
-        })
+        }
     }
 
     /// Adds the record of this start. The call must precede any change of the working directory.

@@ -17,10 +17,7 @@ pub(super) fn parse(
     };
     let seconds = duration::parse_period(text).map_err(|why| bad_value(FLAG, text, why))?;
 
-    if has_folder
-        && layer.read_only != Some(true)
-        && !mount_options(layer.options.clone())?.read_only
-    {
+    if has_folder && layer.read_only != Some(true) && !mount_options(&layer.options)?.read_only {
         let why = "a node that keeps backups has no writable folder; add --read-only, or end the backups with --backups off";
         return Err(bad_value(FLAG, text, why));
     }

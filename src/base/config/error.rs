@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{KEYS, PORT};
+use super::{PORT, list_keys};
 
 /// An invalid configuration.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +70,7 @@ impl ConfigError {
         match self {
             Self::UnknownKey { nearest, .. } => Some(match nearest {
                 Some(key) => format!("did you mean `{key}`?"),
-                None => format!("the keys are: {}", KEYS.join(", ")),
+                None => format!("the keys are: {}", Vec::from_iter(list_keys()).join(", ")),
             }),
             Self::OpenSecret { path } => Some(format!("chmod 600 {}", path.display())),
             Self::HalfTls(..) => Some("give both: --tls-cert FILE --tls-key FILE (PEM)".to_owned()),

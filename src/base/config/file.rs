@@ -3,98 +3,72 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::{ConfigError, ConfigLayer};
+use clap::{Arg, Args};
+
+use super::keys::{list_keys, nearest_key, rename_former_keys};
+use super::{ConfigError, ConfigLayer, resolve_path};
 use crate::{pasted, text_file};
 
-/// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 48] = [
-    "join",
-    "join-timeout",
-    "token",
-    "secret",
-    "secret-file",
-    "checkout",
-    "content-dir",
-    "backups",
-    "ssh-listen",
-    "ssh-socket",
-    "ssh-key",
-    "ssh-key-file",
-    "ssh-host-key",
-    "volume",
-    "state",
-    "listen",
-    "tls-cert",
-    "tls-key",
-    "tls-self-signed",
-    "plain-http",
-    "public-url",
-    "trusted-proxy",
-    "trust-loopback",
-    "before-accept",
-    "name",
-    "options",
-    "read-only",
-    "keep",
-    "cache-size",
-    "memory-budget",
-    "copies-before-drop",
-    "zone",
-    "weight",
-    "disk-reserve",
-    "rebalance-rate",
-    "upload-rate",
-    "download-rate",
-    "limit-local",
-    "advertise",
-    "forward",
-    "forward-rate",
-    "mdns",
-    "discoverable",
-    "discover",
-    "port-mapping",
-    "tcp-proxy",
-    "log",
-    "log-format",
-];
-
-pub(super) fn read(path: &Path) -> Result<ConfigLayer, ConfigError> {
-    let io = |source| ConfigError::Read {
-        path: path.to_owned(),
-        source,
-    };
-
-    let text = text_file::read(path).map_err(io)?;
-    let table: toml::Table = text
-        .parse()
-        .map_err(|e| syntax_error(path, &explain_syntax(&text, &e)))?;
-    let source = parse_table(path, table)?;
-    if holds_secret(&source) && std::fs::metadata(path).map_err(io)?.mode() & 0o077 != 0 {
-        return Err(ConfigError::OpenSecret {
-            path: path.to_owned(),
-        });
+impl ConfigLayer {
+    /// Reads a configuration file.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable, is not TOML, has an unknown key or exposes a secret.
+    pub fn read(path: &Path) -> Result<Self, ConfigError> {
+        let path = resolve_path("--config", path.to_owned())?;
+        let layer = Self::from_table(&path, read_table(&path)?)?;
+        let metadata = path.metadata().map_err(|error| read_error(&path, error))?;
+        if holds_secret(&layer) && metadata.mode() & 0o077 != 0 {
+            return Err(ConfigError::OpenSecret { path });
+        }
+        Ok(layer)
     }
-    Ok(source)
+
+    /// Takes the settings that the file at `path` is to have.
+    ///
+    /// # Errors
+    /// Fails if a key is unknown, or a value has the wrong type.
+    pub fn from_table(path: &Path, mut table: toml::Table) -> Result<Self, ConfigError> {
+        let flags = Self::augment_args(clap::Command::new("settings"));
+        for (key, value) in &mut table {
+            if list_keys().all(|known| known != key) {
+                return Err(ConfigError::UnknownKey {
+                    path: path.to_owned(),
+                    key: key.clone(),
+                    nearest: nearest_key(key),
+                });
+            }
+            if value.to_string().contains(char::REPLACEMENT_CHARACTER) {
+                let why = format!("the value of `{key}`: {}", text_file::UNKNOWN_ENCODING);
+                return Err(syntax_error(path, &why));
+            }
+            let mut flags = flags.get_arguments();
+            if let Some(flag) = flags.find(|flag| flag.get_long() == Some(key)) {
+                normalize_value(flag, value);
+            }
+        }
+        table.try_into().map_err(|error: toml::de::Error| {
+            syntax_error(path, &error.to_string().trim_end().replace('\n', " "))
+        })
+    }
 }
 
-pub(super) fn parse_table(path: &Path, mut table: toml::Table) -> Result<ConfigLayer, ConfigError> {
-    let syntax = |why: String| syntax_error(path, &why);
-    let is_known = |key: &str| KEYS.contains(&key) || key == "copies";
-    if let Some(key) = table.keys().find(|key| !is_known(key)) {
-        return Err(ConfigError::UnknownKey {
-            path: path.to_owned(),
-            key: key.clone(),
-            nearest: nearest_key(key),
-        });
-    }
-    for (key, value) in &mut table {
-        normalize_value(key, value).map_err(syntax)?;
-    }
+/// Reads a file of settings without checking its keys and values.
+///
+/// # Errors
+/// Fails if the file is unreadable, or is not TOML.
+pub fn read_table(path: &Path) -> Result<toml::Table, ConfigError> {
+    let text = text_file::read(path).map_err(|error| read_error(path, error))?;
+    let mut table = text
+        .parse()
+        .map_err(|error| syntax_error(path, &explain_syntax(&text, &error)))?;
+    rename_former_keys(&mut table);
+    Ok(table)
+}
 
-    let source: ConfigLayer = table
-        .try_into()
-        .map_err(|e: toml::de::Error| syntax(e.to_string().trim_end().replace('\n', " ")))?;
-    Ok(source)
+fn read_error(path: &Path, source: std::io::Error) -> ConfigError {
+    let path = path.to_owned();
+    ConfigError::Read { path, source }
 }
 
 fn syntax_error(path: &Path, why: &str) -> ConfigError {
@@ -104,22 +78,13 @@ fn syntax_error(path: &Path, why: &str) -> ConfigError {
     }
 }
 
-/// Returns the most similar key, allowing an edit per three letters. Treats `_` as `-`.
-#[must_use]
-pub fn nearest_key(typed: &str) -> Option<&'static str> {
-    let typed = typed.to_ascii_lowercase().replace('_', "-");
-    let distances = KEYS.map(|key| (strsim::levenshtein(&typed, key), key));
-    let (distance, key) = distances.into_iter().min()?;
-    (distance <= (key.len() / 3).max(1)).then_some(key)
-}
-
 /// Describes a syntax error without quoting the line, which can contain a secret.
 fn explain_syntax(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start));
     let index = before.unwrap_or_default().matches('\n').count();
     let line = text.lines().nth(index).unwrap_or_default();
-    let advice = if line.contains(['\0', char::REPLACEMENT_CHARACTER]) {
-        "the encoding is unknown; save the file as UTF-8"
+    let advice = if text_file::is_undecoded(line) {
+        text_file::UNKNOWN_ENCODING
     } else if line.contains(['“', '”', '„', '‘', '’']) {
         "replace the typographic quotes with plain quotes"
     } else if line.contains(['\u{a0}', '\u{200b}', '\u{202f}']) {
@@ -131,30 +96,23 @@ fn explain_syntax(text: &str, error: &toml::de::Error) -> String {
 }
 
 /// Rewrites the spellings of a value that have one clear meaning.
-fn normalize_value(key: &str, value: &mut toml::Value) -> Result<(), String> {
-    if value.to_string().contains(char::REPLACEMENT_CHARACTER) {
-        return Err(format!(
-            "the value of `{key}` has an unknown encoding; save the file as UTF-8"
-        ));
-    }
-    match (key, &*value) {
-        (
-            "secret" | "cache-size" | "memory-budget" | "join-timeout" | "zone" | "weight"
-            | "disk-reserve" | "rebalance-rate" | "upload-rate" | "download-rate" | "forward-rate",
-            toml::Value::Integer(n),
-        ) => *value = n.to_string().into(),
-        ("keep" | "log-format", toml::Value::String(word)) => {
+fn normalize_value(flag: &Arg, value: &mut toml::Value) {
+    let kind = flag.get_value_names().and_then(<[_]>::first);
+    match (kind.map(|kind| kind.as_str()), &*value) {
+        (Some("SIZE" | "DURATION" | "NAME" | "TEXT"), toml::Value::Integer(number)) => {
+            *value = number.to_string().into();
+        }
+        (_, toml::Value::String(word)) if flag.is_ignore_case_set() => {
             *value = word.trim().to_lowercase().into();
         }
         _ => {}
     }
-    Ok(())
 }
 
 /// Returns whether the settings include a secret, a token or a ticket.
 fn holds_secret(source: &ConfigLayer) -> bool {
     let is_ticket = |j: &str| j.starts_with(pasted::TICKET_PREFIX) || pasted::is_secret(j);
-    let join = source.join.clone().map(Vec::from).unwrap_or_default();
+    let join = source.join.as_deref().unwrap_or_default();
     source.token.is_some() || source.secret.is_some() || join.iter().any(|join| is_ticket(join))
 }
 
@@ -165,7 +123,7 @@ mod tests {
     fn read_bytes(bytes: &[u8]) -> Result<ConfigLayer, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, bytes).unwrap();
-        read(file.path()).map_err(|e| e.to_string())
+        ConfigLayer::read(file.path()).map_err(|e| e.to_string())
     }
 
     #[test]
@@ -183,7 +141,11 @@ mod tests {
             (&b"name = 'B\xfcro'"[..], "UTF-8"),
             ("token = “hidden”".as_bytes(), "typographic"),
             (b"\ntoken = 'hidden\nhidden'", "on one line"),
-            (b"copies = 'two'", "copies"),
+            (b"n\0a\0m\0e\0=\0'\0a\0'\0", "UTF-8"),
+            (b"copies = 'two'", "`copies-before-drop`"),
+            (b"copies = 2\ncopies-before-drop = 3", "unknown key `copies`"),
+            (b"join = 1", "a list of strings in `join`"),
+            (b"tls-key = true", "a path in quotes in `tls-key`"),
         ] {
             let error = read_bytes(bytes).unwrap_err();
             assert!(
@@ -194,11 +156,8 @@ mod tests {
     }
 
     #[test]
-    fn every_key_is_known_to_the_parser() {
-        for key in KEYS {
-            let text = format!("{key} = {{}}");
-            let why = toml::from_str::<ConfigLayer>(&text).expect_err("no key is a table");
-            assert!(!why.to_string().contains("unknown field"), "{key}: {why}");
-        }
+    fn a_former_key_is_the_present_one() {
+        let layer = read_bytes(b"copies = 3").unwrap();
+        assert_eq!(layer.copies_before_drop, Some(3));
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::{ConfigError, ConfigLayer, bad_value, parse_option};
+use super::{ConfigError, ConfigLayer, bad_value, parse_option, split_lists};
 
 /// How clients reach the node through a reverse proxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,11 +18,10 @@ pub struct ProxyOptions {
 
 impl ProxyOptions {
     pub(super) fn parse(layer: &ConfigLayer) -> Result<Self, ConfigError> {
-        let lists = layer.trusted_proxy.clone().map(Vec::from);
-        let words = lists.iter().flatten().flat_map(|list| list.split(','));
+        let words = split_lists(&layer.trusted_proxy);
         let parse_range = |word: &str| {
             let why = "not an IP address or a range of addresses";
-            AddressRange::parse(word.trim()).ok_or_else(|| bad_value("--trusted-proxy", word, why))
+            AddressRange::parse(word).ok_or_else(|| bad_value("--trusted-proxy", word, why))
         };
         Ok(Self {
             public_url: parse_option("--public-url", &layer.public_url, PublicUrl::parse)?,
@@ -142,14 +141,13 @@ impl AddressRange {
 
 #[cfg(test)]
 mod tests {
-    use super::super::OneOrMany;
     use super::*;
 
     #[test]
     fn loopback_and_the_named_ranges_are_trusted() {
         let parse = |list: &str| {
             ProxyOptions::parse(&ConfigLayer {
-                trusted_proxy: Some(OneOrMany::One(list.to_owned())),
+                trusted_proxy: Some(vec![list.to_owned()]),
                 ..ConfigLayer::default()
             })
         };

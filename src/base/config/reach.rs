@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 
 use percent_encoding::percent_decode_str;
 
-use super::{ConfigError, ConfigLayer, bad_value, parse_listen, parse_option, parse_rate_limit};
+use super::{ConfigError, ConfigLayer, bad_value, parse_listen, parse_option, split_lists};
+use crate::rate_limits::parse_rate_limit;
 use crate::secret_text::SecretText;
 
 /// Leaves a small server's line to its own work.
@@ -93,11 +94,6 @@ impl ReachOptions {
                 Ok(addr)
             }
         };
-        let listed = layer.advertise.clone().map(Vec::from).unwrap_or_default();
-        let addrs = listed
-            .iter()
-            .flat_map(|list| list.split(','))
-            .map(str::trim);
         let rate = parse_option("--forward-rate", &layer.forward_rate, parse_rate_limit)?;
         let proxy = layer
             .tcp_proxy
@@ -136,7 +132,7 @@ impl ReachOptions {
             discovers,
             maps_port: layer.port_mapping.unwrap_or(false),
             tcp_proxy: proxy.map(parse_proxy).transpose()?,
-            advertise: addrs
+            advertise: split_lists(&layer.advertise)
                 .filter(|addrs| !addrs.is_empty())
                 .map(parse_addr)
                 .collect::<Result<_, _>>()?,

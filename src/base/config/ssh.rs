@@ -27,7 +27,7 @@ impl SshOptions {
         let parse_keys = |key, text: &str| {
             SshPublicKey::parse_all(text).map_err(|why| ConfigError::HiddenValue { key, why })
         };
-        let lines = layer.ssh_key.clone().map(Vec::from).unwrap_or_default();
+        let lines = layer.ssh_key.as_deref().unwrap_or_default();
         let mut keys = parse_keys("--ssh-key", &lines.join("\n"))?;
         if let Some(path) = &layer.ssh_key_file {
             let text = read_named_file("--ssh-key-file", path)?;

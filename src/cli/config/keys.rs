@@ -4,7 +4,7 @@ use std::any::TypeId;
 use std::path::PathBuf;
 
 use cellfs_base::config::paths::expand_home;
-use cellfs_base::config::{KEYS, nearest_key};
+use cellfs_base::config::{SECRET_KEYS, list_keys, nearest_key};
 use cellfs_control::failure::{CommandError, CommandResult};
 use clap::{Arg, ArgAction, Args};
 
@@ -14,9 +14,9 @@ use crate::cli::start::MountArgs;
 /// The settings that apply to a folder when it is mounted.
 pub(in crate::cli) const FOLDER_KEYS: [&str; 3] = ["volume", "read-only", "options"];
 
-/// Returns whether the value of a setting must not be shown or recorded.
-pub(super) fn is_secret(key: &str) -> bool {
-    matches!(key, "join" | "token" | "secret" | "tcp-proxy")
+/// Returns whether a flag has this long name, or had it formerly.
+pub(in crate::cli) fn has_name(flag: &Arg, name: &str) -> bool {
+    flag.get_long() == Some(name) || flag.get_all_aliases().unwrap_or_default().contains(&name)
 }
 
 /// A setting of a node.
@@ -27,17 +27,13 @@ pub(in crate::cli) struct SettingKey {
 }
 
 impl SettingKey {
-    /// Lists all settings.
+    /// Lists all settings, in the order of the help.
     pub(super) fn list() -> impl Iterator<Item = Self> {
         let mount = MountArgs::augment_args(clap::Command::new("mount"));
-        KEYS.into_iter().filter_map(move |name| {
-            let flag = mount
-                .get_arguments()
-                .find(|flag| flag.get_long() == Some(name))?;
-            Some(Self {
-                name,
-                flag: flag.clone(),
-            })
+        let flags = Vec::from_iter(mount.get_arguments().cloned());
+        flags.into_iter().filter_map(|flag| {
+            let name = list_keys().find(|key| flag.get_long() == Some(key))?;
+            Some(Self { name, flag })
         })
     }
 
@@ -65,9 +61,9 @@ impl SettingKey {
         )
     }
 
-    /// See [`is_secret`].
+    /// Returns whether the value must not be shown or recorded.
     pub(in crate::cli) fn is_secret(&self) -> bool {
-        is_secret(self.name)
+        SECRET_KEYS.contains(&self.name)
     }
 
     fn has_type<T: 'static>(&self) -> bool {
@@ -150,7 +146,7 @@ mod tests {
 
     #[test]
     fn every_setting_has_a_flag_whose_type_the_file_takes() {
-        assert_eq!(SettingKey::list().count(), KEYS.len());
+        assert_eq!(SettingKey::list().count(), list_keys().count());
         for key in SettingKey::list() {
             let choice = key
                 .flag

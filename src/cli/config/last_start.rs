@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use cellfs_base::config::SECRET_KEYS;
 use cellfs_base::config::paths::expand_home;
 use cellfs_base::format;
 use cellfs_base::state_file::StateFormat;
@@ -45,7 +46,7 @@ impl SettingOrigin {
     pub(super) fn describe(self, key: &str, file: Option<&Path>) -> String {
         match self {
             // A node in the background gets its secrets as variables, because other users can read its flags.
-            Self::Variable if super::keys::is_secret(key) => "a flag or a variable".to_owned(),
+            Self::Variable if SECRET_KEYS.contains(&key) => "a flag or a variable".to_owned(),
             Self::Flag => "a flag".to_owned(),
             Self::Variable => "a variable".to_owned(),
             Self::File => file
@@ -127,8 +128,7 @@ impl SettingSources {
         for (path, origin) in file.into_iter().chain([stored]) {
             let table = read_table(&path)?;
             for key in SettingKey::list() {
-                let former_name = (key.name == "copies-before-drop").then_some("copies");
-                if let Some(value) = table.get(key.name).or_else(|| table.get(former_name?)) {
+                if let Some(value) = table.get(key.name) {
                     self.add(&key, list_values(value), origin);
                 }
             }
@@ -150,7 +150,8 @@ impl SettingSources {
     }
 }
 
-fn list_values(value: &toml::Value) -> Vec<String> {
+/// Returns a value as the words that flags would have.
+pub(in crate::cli) fn list_values(value: &toml::Value) -> Vec<String> {
     match value {
         toml::Value::String(text) => vec![text.clone()],
         toml::Value::Array(values) => values.iter().flat_map(list_values).collect(),

@@ -9,24 +9,24 @@ use std::process::Command;
 
 use cellfs_base::config::NodeOptions;
 
-use super::keys::SettingKey;
+use super::keys::{SettingKey, has_name};
 use super::last_start::LastStart;
 
 /// Returns a command line without a flag and its values.
 fn remove_flag(words: Vec<OsString>, key: &SettingKey) -> Vec<OsString> {
-    let flag = format!("--{}", key.name);
-    let with_value = format!("{flag}=");
+    let is_flag = |text: &str| text.strip_prefix("--").is_some_and(|name| has_name(&key.flag, name));
     let mut kept = Vec::new();
     let mut words = words.into_iter();
     while let Some(word) = words.next() {
-        if word == "--" {
+        let text = word.to_string_lossy();
+        if text == "--" {
             kept.push(word);
             kept.extend(words.by_ref());
-        } else if word == *flag {
+        } else if is_flag(&text) {
             if !key.flag.is_require_equals_set() {
                 words.next();
             }
-        } else if !word.as_encoded_bytes().starts_with(with_value.as_bytes()) {
+        } else if !text.split_once('=').is_some_and(|(flag, _)| is_flag(flag)) {
             kept.push(word);
         }
     }
@@ -66,6 +66,7 @@ mod tests {
                 "mount dir --names c",
             ),
             ("mdns", "mount --mdns dir --mdns=false", "mount dir"),
+            ("copies-before-drop", "mount --copies 2 dir", "mount dir"),
             ("keep", "mount --keep all -- --keep", "mount -- --keep"),
         ] {
             let split = |line: &str| Vec::from_iter(line.split(' ').map(OsString::from));

@@ -7,9 +7,9 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use cellfs_base::config::{ConfigError, ConfigLayer};
+use cellfs_base::config::{self, ConfigError, ConfigLayer};
 use cellfs_base::stop_record::StopRecord;
-use cellfs_base::{durable, text_file};
+use cellfs_base::durable;
 use cellfs_control::failure::{CommandError, CommandResult};
 
 use super::keys::SettingKey;
@@ -26,15 +26,11 @@ pub(in crate::cli) struct StoredSettings {
 
 /// Reads a file of settings without checking them. A missing file has none.
 pub(in crate::cli) fn read_table(path: &Path) -> CommandResult<toml::Table> {
-    let cannot_read =
-        |why: &str| CommandError::failed(format!("cannot read {}: {why}", path.display()));
-    match text_file::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(toml::Table::new()),
-        Err(error) => Err(cannot_read(&error.to_string())),
-        // The whole error would quote a line, which can have a secret.
-        Ok(text) => text.parse().map_err(|error: toml::de::Error| {
-            cannot_read(error.message()).hint("correct the file, or remove it")
-        }),
+    match config::read_table(path) {
+        Err(ConfigError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            Ok(toml::Table::new())
+        }
+        table => table.map_err(CommandError::failed),
     }
 }
 

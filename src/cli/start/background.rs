@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
-use cellfs_base::config::NodeOptions;
+use cellfs_base::config::{NodeOptions, SECRET_KEYS};
 use cellfs_base::container::{self, log_hint};
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_control::readiness::{StartupEvent, StartupListener, StartupWatcher};
@@ -37,11 +37,11 @@ pub(super) fn spawn_background(
     if let Some(token) = &options.token {
         command.env("CELLFS_TOKEN", token);
     }
-    if let Some(secret) = &args.joining.secret {
-        command.env("CELLFS_SECRET", secret);
+    if let Some(secret) = &args.flags.secret {
+        command.env("CELLFS_SECRET", &secret.0);
     }
-    if let Some(proxy) = &args.network.tcp_proxy {
-        command.env("CELLFS_TCP_PROXY", proxy);
+    if let Some(proxy) = &args.flags.tcp_proxy {
+        command.env("CELLFS_TCP_PROXY", &proxy.0);
     }
     if !options.join.is_empty() {
         command.env("CELLFS_JOIN", options.join.join(","));
@@ -81,7 +81,7 @@ pub(super) fn spawn_background(
 
 /// Returns the child's arguments, without secrets, tokens and tickets.
 fn child_args(args: &[OsString]) -> Vec<OsString> {
-    const SECRET: [&str; 4] = ["--token", "--join", "--secret", "--tcp-proxy"];
+    let is_secret = |flag: &str| flag.strip_prefix("--").is_some_and(|key| SECRET_KEYS.contains(&key));
     let mut copy: Vec<OsString> = Vec::new();
     let mut words = args.iter();
     while let Some(word) = words.next() {
@@ -93,8 +93,8 @@ fn child_args(args: &[OsString]) -> Vec<OsString> {
         let text = word.to_string_lossy();
         match text.split_once('=') {
             // The value is the next word.
-            None if SECRET.contains(&&*text) => _ = words.next(),
-            Some((flag, _)) if SECRET.contains(&flag) => {}
+            None if is_secret(&text) => _ = words.next(),
+            Some((flag, _)) if is_secret(flag) => {}
             // The flag is the command's own, and a restart must not repeat it.
             None if text == "--move-originals" => {}
             _ => copy.push(word.clone()),

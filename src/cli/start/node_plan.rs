@@ -118,7 +118,7 @@ pub(super) fn plan_node(args: &NodeArgs, dir: Option<&Path>) -> CommandResult<No
     if source.join.is_none() {
         // A stored `join` belongs to one node, and so names it.
         let state = state.get_or_insert_with(default_state);
-        source = source.over(StoredSettings::of(state).read().map_err(to_usage_error)?);
+        source = source.over(&StoredSettings::of(state).read().map_err(to_usage_error)?);
         origin = ChoiceOrigin::Naming;
     } else if !is_explicit && !is_own_folder {
         state = None;

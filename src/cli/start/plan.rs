@@ -71,7 +71,7 @@ impl StartPlan {
             if volume != options.volume {
                 self.flags.push(format!("--volume={volume}").into());
             }
-            args.volume = Some(volume.to_string());
+            args.flags.volume = Some(volume.to_string());
             self.adoption.volume = planned.is_named.then_some(volume);
         }
         Ok(())
