@@ -9,6 +9,7 @@ use data_encoding::BASE32_NOPAD;
 
 use crate::id::NodeId;
 use crate::secret_text::SecretText;
+use crate::text_file;
 
 const CHOSEN_CHARS_MIN: usize = 20;
 /// `aaaaaaaaaaaaaaaaaaaa` is long enough, but no secret.
@@ -46,10 +47,11 @@ impl CellSecret {
     /// Says what is wrong, without repeating the text.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         let text = text.trim();
-        if text.contains(|character: char| {
-            character.is_control() || character == char::REPLACEMENT_CHARACTER
-        }) {
-            return Err("a secret is one line of UTF-8 text");
+        if text_file::is_undecoded(text) {
+            return Err(text_file::UNKNOWN_ENCODING);
+        }
+        if text.contains(char::is_control) {
+            return Err("a secret is one line of text, without control characters");
         }
         if text.to_ascii_lowercase().contains(ISSUED_PREFIX) {
             let damaged =

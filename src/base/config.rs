@@ -347,15 +347,23 @@ fn resolve_path(key: &'static str, path: PathBuf) -> Result<PathBuf, ConfigError
 }
 
 /// Like [`resolve_path`], for a setting that an empty value switches off.
-fn resolve_unless_empty(key: &'static str, path: Option<PathBuf>) -> Result<Option<PathBuf>, ConfigError> {
+fn resolve_unless_empty(
+    key: &'static str,
+    path: Option<PathBuf>,
+) -> Result<Option<PathBuf>, ConfigError> {
     let path = path.filter(|path| !path.as_os_str().is_empty());
     path.map(|path| resolve_path(key, path)).transpose()
 }
 
-/// Reads the text file that the setting `key` names.
-fn read_named_file(key: &'static str, path: &Path) -> Result<String, ConfigError> {
+/// Parses the text file that the setting `key` names. Every error names the file.
+fn parse_named_file<T, E: ToString>(
+    key: &'static str,
+    path: &Path,
+    parse: fn(&str) -> Result<T, E>,
+) -> Result<T, ConfigError> {
     let text = crate::text_file::read(&resolve_path(key, path.to_owned())?);
-    text.map_err(|error| bad_value(key, path.display(), error))
+    let text = text.map_err(|error| bad_value(key, path.display(), error))?;
+    parse(&text).map_err(|why| bad_value(key, path.display(), why))
 }
 
 /// Parses `ADDR:PORT`, `ADDR`, `[V6]:PORT`, `:PORT` or an empty string.

@@ -8,6 +8,8 @@ use russh::keys::{Algorithm, PrivateKey};
 
 use crate::ssh_key::fingerprint;
 
+use crate::text_file;
+
 /// A server's main key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SshHostKey(PrivateKey);
@@ -31,6 +33,9 @@ impl SshHostKey {
     /// # Errors
     /// Says what is wrong, without repeating the text.
     pub fn parse(text: &str) -> Result<Self, String> {
+        if text_file::is_undecoded(text) {
+            return Err(text_file::UNKNOWN_ENCODING.to_owned());
+        }
         let advice = "make one with: ssh-keygen -t ed25519 -N '' -f FILE";
         let key = PrivateKey::from_openssh(text.trim())
             .map_err(|_| format!("this is no private key in the form of OpenSSH; {advice}"))?;

@@ -3,6 +3,8 @@
 use russh::keys::{Algorithm, HashAlg, PublicKey};
 use serde::{Deserialize, Serialize};
 
+use crate::text_file;
+
 const RSA_BITS_MIN: u32 = 2048;
 /// Enough for an RSA key of 16,384 bits with a comment.
 const LINE_BYTES_MAX: usize = 4096;
@@ -64,6 +66,9 @@ impl SshPublicKey {
 
         let mut words = line.split_whitespace();
         let key = Vec::from_iter(words.by_ref().take(2)).join(" ");
+        if text_file::is_undecoded(&key) {
+            return Err(text_file::UNKNOWN_ENCODING);
+        }
         let parsed = PublicKey::from_openssh(&key).map_err(|_| malformed)?;
         if matches!(parsed.algorithm(), Algorithm::Dsa | Algorithm::Other(_)) {
             return Err("the type of the key is not supported; use Ed25519, ECDSA or RSA");

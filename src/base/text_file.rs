@@ -1,4 +1,4 @@
-//! Reads small text files that people edit, in the forms in which editors save them.
+//! Reads small text files that people edit. No encoding is guessed.
 //!
 //! Callers get UTF-8 with `\n` line ends and without a byte-order mark.
 
@@ -8,6 +8,8 @@ use std::path::Path;
 
 /// The byte-order mark of UTF-8.
 pub const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+/// The cause and the fix for text that [`is_undecoded`].
+pub const UNKNOWN_ENCODING: &str = "the encoding is unknown; save the file as UTF-8";
 /// The limit keeps a wrong path, such as a device, from filling the memory.
 const TEXT_BYTES_MAX: u64 = 4 << 20;
 
@@ -26,34 +28,25 @@ pub fn read(path: &Path) -> io::Result<String> {
     Ok(decode(&bytes))
 }
 
-/// Decodes UTF-8 or UTF-16. Bytes of any other encoding become U+FFFD.
+/// Decodes UTF-8, or the encoding that a byte-order mark names. Other bytes become U+FFFD.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> String {
-    let text = match utf16_byte_order(bytes) {
-        Some(unit) => {
-            let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
-            String::from_utf16_lossy(&units)
-        }
-        None => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    // Concatenated files, such as a certificate chain, have byte-order marks in the middle.
-    // DOS programs end a file with Ctrl-Z.
-    let text = text.trim_end_matches('\x1a').replace('\u{feff}', "");
+    let (text, ..) = encoding_rs::UTF_8.decode(bytes);
+    // Concatenated files, such as a certificate chain, have further marks. A mark that stayed in a secret would change its key.
+    let text = text.replace('\u{feff}', "");
     text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// Whether the bytes start like UTF-16: with a byte-order mark or two ASCII characters.
+/// Returns whether a part of a [`decode`]d text was in another encoding. UTF-16 without a mark leaves zeros.
 #[must_use]
-pub fn is_utf16(bytes: &[u8]) -> bool {
-    utf16_byte_order(bytes).is_some()
+pub fn is_undecoded(text: &str) -> bool {
+    text.contains(['\0', char::REPLACEMENT_CHARACTER])
 }
 
-fn utf16_byte_order(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
-    match bytes {
-        [0xff, 0xfe, ..] | [9..=126, 0, 9..=126, 0, ..] => Some(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 9..=126, 0, 9..=126, ..] => Some(u16::from_be_bytes),
-        _ => None,
-    }
+/// Returns whether the bytes start with a byte-order mark of UTF-16.
+#[must_use]
+pub fn has_utf16_mark(bytes: &[u8]) -> bool {
+    matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..])
 }
 
 #[cfg(test)]
@@ -61,12 +54,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encodings_and_line_ends_give_the_same_text() {
-        for text in ["a é\nb\n", "\u{feff}a é\r\nb\r\n", "a é\rb\r\x1a"] {
-            let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-            for bytes in [text.as_bytes(), &little, &big] {
+    fn only_a_mark_selects_another_encoding_than_utf8() {
+        for text in ["a é\nb\n", "a é\r\n\u{feff}b\r\n", "a é\rb\r"] {
+            let marked = format!("\u{feff}{text}");
+            let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [text.as_bytes(), marked.as_bytes(), &little, &big] {
                 assert_eq!(decode(bytes), "a é\nb\n");
+            }
+            for bytes in [&little[2..], &big[2..], b"a \xe9"] {
+                assert!(is_undecoded(&decode(bytes)));
             }
         }
     }

@@ -157,7 +157,7 @@ fn record_error(path: &Path, error: &io::Error) -> CommandError {
 /// time and stops at the first invalid line.
 fn read_record(mut from: impl BufRead, path: &Path) -> CommandResult<(ImportedFiles, u64)> {
     let failed = |e: io::Error| record_error(path, &e);
-    if text_file::is_utf16(from.fill_buf().map_err(failed)?) {
+    if text_file::has_utf16_mark(from.fill_buf().map_err(failed)?) {
         let what = format!("the record {} is encoded as UTF-16", quoted(path));
         return Err(CommandError::failed(what).hint("save the record as UTF-8"));
     }

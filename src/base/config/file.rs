@@ -143,7 +143,10 @@ mod tests {
             (b"\ntoken = 'hidden\nhidden'", "on one line"),
             (b"n\0a\0m\0e\0=\0'\0a\0'\0", "UTF-8"),
             (b"copies = 'two'", "`copies-before-drop`"),
-            (b"copies = 2\ncopies-before-drop = 3", "unknown key `copies`"),
+            (
+                b"copies = 2\ncopies-before-drop = 3",
+                "unknown key `copies`",
+            ),
             (b"join = 1", "a list of strings in `join`"),
             (b"tls-key = true", "a path in quotes in `tls-key`"),
         ] {

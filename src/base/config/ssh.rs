@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use super::{ConfigError, ConfigLayer, parse_listen, read_named_file, resolve_path};
+use super::{ConfigError, ConfigLayer, parse_listen, parse_named_file, resolve_path};
 use crate::ssh_host_key::SshHostKey;
 use crate::ssh_key::SshPublicKey;
 
@@ -24,22 +24,23 @@ pub struct SshOptions {
 
 impl SshOptions {
     pub(super) fn parse(layer: &ConfigLayer) -> Result<Self, ConfigError> {
-        let parse_keys = |key, text: &str| {
-            SshPublicKey::parse_all(text).map_err(|why| ConfigError::HiddenValue { key, why })
-        };
-        let lines = layer.ssh_key.as_deref().unwrap_or_default();
-        let mut keys = parse_keys("--ssh-key", &lines.join("\n"))?;
+        let lines = layer.ssh_key.as_deref().unwrap_or_default().join("\n");
+        let key = "--ssh-key";
+        let mut keys =
+            SshPublicKey::parse_all(&lines).map_err(|why| ConfigError::HiddenValue { key, why })?;
         if let Some(path) = &layer.ssh_key_file {
-            let text = read_named_file("--ssh-key-file", path)?;
-            keys.extend(parse_keys("--ssh-key-file", &text)?);
+            keys.extend(parse_named_file(
+                "--ssh-key-file",
+                path,
+                SshPublicKey::parse_all,
+            )?);
         }
-
-        let read_host_key = |path: &PathBuf| {
-            let key = "--ssh-host-key";
-            let text = read_named_file(key, path)?;
-            SshHostKey::parse(&text).map_err(|why| ConfigError::HiddenValue { key, why })
-        };
-        let host_key = layer.ssh_host_key.as_ref().map(read_host_key).transpose()?;
+        let read_host_key = |path| parse_named_file("--ssh-host-key", path, SshHostKey::parse);
+        let host_key = layer
+            .ssh_host_key
+            .as_deref()
+            .map(read_host_key)
+            .transpose()?;
 
         // An empty value switches off a server that an image has switched on.
         let listen = layer.ssh_listen.as_deref().map(str::trim);

@@ -14,7 +14,10 @@ use super::last_start::LastStart;
 
 /// Returns a command line without a flag and its values.
 fn remove_flag(words: Vec<OsString>, key: &SettingKey) -> Vec<OsString> {
-    let is_flag = |text: &str| text.strip_prefix("--").is_some_and(|name| has_name(&key.flag, name));
+    let is_flag = |text: &str| {
+        text.strip_prefix("--")
+            .is_some_and(|name| has_name(&key.flag, name))
+    };
     let mut kept = Vec::new();
     let mut words = words.into_iter();
     while let Some(word) = words.next() {

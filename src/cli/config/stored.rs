@@ -8,8 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cellfs_base::config::{self, ConfigError, ConfigLayer};
-use cellfs_base::stop_record::StopRecord;
 use cellfs_base::durable;
+use cellfs_base::stop_record::StopRecord;
 use cellfs_control::failure::{CommandError, CommandResult};
 
 use super::keys::SettingKey;

@@ -81,7 +81,10 @@ pub(super) fn spawn_background(
 
 /// Returns the child's arguments, without secrets, tokens and tickets.
 fn child_args(args: &[OsString]) -> Vec<OsString> {
-    let is_secret = |flag: &str| flag.strip_prefix("--").is_some_and(|key| SECRET_KEYS.contains(&key));
+    let is_secret = |flag: &str| {
+        flag.strip_prefix("--")
+            .is_some_and(|key| SECRET_KEYS.contains(&key))
+    };
     let mut copy: Vec<OsString> = Vec::new();
     let mut words = args.iter();
     while let Some(word) = words.next() {

@@ -178,7 +178,7 @@ fn tls_error(what: String) -> CommandError {
     CommandError::failed(what).hint("--tls-cert takes a PEM chain, --tls-key the matching PEM key")
 }
 
-/// Parses a PEM file in any common encoding, without the indentation that pasting adds.
+/// Parses a PEM file without the indentation that pasting adds.
 pub(super) fn read_pem<T>(
     path: &Path,
     what: &str,
@@ -188,6 +188,9 @@ pub(super) fn read_pem<T>(
     let text = text_file::read(path).map_err(|e| tls_error(format!("{name}: {e}")))?;
     let text: String = text.lines().flat_map(|line| [line.trim(), "\n"]).collect();
     parse(text.as_bytes()).map_err(|error| match error {
+        pem::Error::NoItemsFound if text_file::is_undecoded(&text) => tls_error(format!(
+            "{name} has no {what} in it, because it is not PEM in UTF-8"
+        )),
         pem::Error::NoItemsFound => tls_error(format!("{name} has no {what} in it")),
         other => tls_error(format!("{name}: {other}")),
     })

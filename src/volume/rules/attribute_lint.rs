@@ -40,7 +40,7 @@ fn check_file(bytes: &[u8]) -> Option<&'static str> {
         Some("the file is ignored because it is larger than 1 MiB")
     } else if large_len.is_some() {
         Some("a large file or git-lfs pointer is ignored; write the file again in the folder")
-    } else if text_file::is_utf16(bytes) || bytes.contains(&0) {
+    } else if text_file::has_utf16_mark(bytes) || bytes.contains(&0) {
         Some("text encoded as UTF-16 or UTF-32 is ignored; save the file as UTF-8")
     } else if bytes.lines().any(|line| line.trim_ascii().contains(&b'\r')) {
         Some("CR alone does not end a line; save the file with LF or CRLF line ends")

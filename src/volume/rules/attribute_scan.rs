@@ -157,7 +157,7 @@ pub fn check_merge_encoding(volume: &Volume, path: &[u8]) -> VolumeResult<Option
         return Ok(None);
     };
     let bytes = view.stage.get(&id, ObjectKind::Blob)?;
-    if text_file::is_utf16(&bytes) {
+    if text_file::has_utf16_mark(&bytes) {
         return Ok(Some("UTF-16 text is not merged; save the file as UTF-8"));
     }
     let is_marked_json = bytes.starts_with(text_file::UTF8_BOM)

@@ -53,7 +53,7 @@ pub(super) fn has_media_rule(text: &[u8]) -> bool {
 /// # Errors
 /// See [`UnreadableAttributes`].
 pub fn add_media_rule(text: &[u8]) -> Result<Option<Vec<u8>>, UnreadableAttributes> {
-    if text_file::is_utf16(text) || text.contains(&0) {
+    if text_file::has_utf16_mark(text) || text.contains(&0) {
         return Err(UnreadableAttributes);
     }
     if has_media_rule(text) {

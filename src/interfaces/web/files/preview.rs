@@ -131,9 +131,7 @@ impl ShownContent {
             StoredContent::Buffered(bytes) if is_utf8_text(&bytes, size) => {
                 return Self::Text(String::from_utf8_lossy(&bytes).into_owned());
             }
-            StoredContent::Buffered(bytes)
-                if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") =>
-            {
+            StoredContent::Buffered(bytes) if text_file::has_utf16_mark(&bytes) => {
                 return Self::Text(text_file::decode(&bytes));
             }
             StoredContent::Streamed(mut reader) => {

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use bstr::ByteSlice;
 use cellfs_base::path::VolumePath;
-use cellfs_base::text_file::{self, UTF8_BOM};
+use cellfs_base::text_file::UTF8_BOM;
 use cellfs_storage::chunk::pointer::parse_pointer;
 use gix_filter::encoding::WINDOWS_1252;
 use gix_glob::pattern::Case;
@@ -28,13 +28,26 @@ pub(crate) enum UnreadableRules {
     Pointer,
 }
 
+/// Decodes bytes that start like UTF-16: with a byte-order mark or two ASCII characters.
+fn decode_utf16(bytes: &[u8]) -> Option<String> {
+    let unit: fn([u8; 2]) -> u16 = match bytes {
+        [0xff, 0xfe, ..] | [9..=126, 0, 9..=126, 0, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] | [0, 9..=126, 0, 9..=126, ..] => u16::from_be_bytes,
+        _ => return None,
+    };
+    let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
+    let text = String::from_utf16_lossy(&units);
+    let text = text.trim_end_matches(char::from(END_OF_FILE));
+    let text = text.replace('\u{feff}', "");
+    Some(text.replace("\r\n", "\n").replace('\r', "\n"))
+}
+
 /// Returns the patterns of a file as bytes that git's parser reads correctly.
 pub(crate) fn decode_rules(bytes: &[u8]) -> Result<Cow<'_, [u8]>, UnreadableRules> {
     if parse_pointer(bytes).is_some() {
         return Err(UnreadableRules::Pointer);
     }
-    if text_file::is_utf16(bytes) {
-        let text = text_file::decode(bytes);
+    if let Some(text) = decode_utf16(bytes) {
         // `echo >>` appends bytes that would pass for Chinese characters.
         let has_narrow_end = bytes.len() % 2 == 1 || matches!(bytes, [.., 1..=255, b'\n']);
         return if has_narrow_end || text.contains(['\0', char::REPLACEMENT_CHARACTER]) {
