@@ -1,9 +1,8 @@
 //! Parses and formats human-readable dates and times. The default time zone is UTC.
 
-use std::str::FromStr;
-
 use jiff::Timestamp;
 use jiff::civil::{Date, DateTime, Time};
+use jiff::fmt::temporal::Pieces;
 use jiff::tz::{Offset, TimeZone};
 
 /// Converts seconds since 1970. Commits can name any time, so years beyond 9999 are clamped.
@@ -68,77 +67,29 @@ fn complete_in(text: &str, now_s: i64, zone: &TimeZone) -> Option<String> {
     Some(last.strftime(&format!("%FT{format}%:z")).to_string())
 }
 
-/// Parses `n` leading digits. Returns the number and the remaining text.
-fn parse_digits<N: FromStr>(text: &str, n: usize) -> Option<(N, &str)> {
-    let (head, rest) = text.split_at_checked(n)?;
-    let all = head.bytes().all(|b| b.is_ascii_digit());
-    all.then(|| head.parse().ok().map(|v| (v, rest)))?
-}
-
-/// The period that a date or time names, such as a whole day or one second.
-struct NamedPeriod {
-    start_ms: i64,
-    span_ms: i64,
-}
-
-/// Parses an absolute time into a start (ms since 1970) and a span (ms): `2026-11-21` spans a day,
-/// `2026-11-21T10:00` a minute. Defaults to UTC. Returns `None` for invalid text.
-///
-/// jiff's own parser would take `20261121`, which may be a commit id, and does not report the span.
-fn parse_absolute(text: &str) -> Option<NamedPeriod> {
-    let (year, rest) = parse_digits(text, 4)?;
-    let (month, rest) = parse_digits(rest.strip_prefix('-')?, 2)?;
-    let (day, rest) = parse_digits(rest.strip_prefix('-')?, 2)?;
-    let date = DateTime::from(Date::new(year, month, day).ok()?);
-    let start = date.duration_since(to_utc(0)).as_secs() * 1_000;
-    if rest.is_empty() {
-        return Some(NamedPeriod {
-            start_ms: start,
-            span_ms: 86_400_000,
-        });
-    }
-
-    let (hour, rest) = parse_digits::<i64>(rest.strip_prefix(['T', 't', ' ', '_'])?, 2)?;
-    let (minute, mut rest) = parse_digits::<i64>(rest.strip_prefix(':')?, 2)?;
-    let mut at = start + (hour * 60 + minute) * 60_000;
-    let mut span = 60_000;
-    let mut second = 0_i64;
-    if let Some(more) = rest.strip_prefix(':') {
-        (second, rest) = parse_digits(more, 2)?;
-        at += second * 1_000;
-        span = 1_000;
-        if let Some(more) = rest.strip_prefix('.') {
-            let n = more.bytes().take_while(u8::is_ascii_digit).count();
-            let (fraction, after) = more.split_at_checked(n)?;
-            let ms: String = fraction.chars().chain("000".chars()).take(3).collect();
-            at += ms.parse::<i64>().ok().filter(|_| n > 0)?;
-            rest = after;
-            span = 1;
-        }
-    }
-    if hour > 23 || minute > 59 || second > 59 {
+/// Parses an absolute time: `2026-11-21` names a day, and `2026-11-21T10:00` a minute. Defaults to UTC.
+fn parse_absolute(text: &str) -> Option<TimePeriod> {
+    let text = text.replace('_', "T");
+    let pieces = Pieces::parse(&text).ok()?;
+    // jiff also takes forms without separators, such as `20261121`, which may be a commit id, and zones by name.
+    if text.find('-') != Some(4) || pieces.time_zone_annotation().is_some() {
         return None;
     }
-    Some(NamedPeriod {
-        start_ms: at - parse_zone(rest)? * 60_000,
-        span_ms: span,
-    })
-}
-
-/// Parses a time zone into minutes ahead of UTC.
-fn parse_zone(text: &str) -> Option<i64> {
-    if matches!(text, "" | "Z" | "z") {
-        return Some(0);
-    }
-    let (sign, rest) = match text.split_at_checked(1)? {
-        ("+", rest) => (1, rest),
-        ("-", rest) => (-1, rest),
+    let clock = text.get(10..)?.split(['Z', 'z', '+', '-']).next()?;
+    let span_ms = match clock.as_bytes() {
+        [] => 86_400_000,
+        [_, _, _, b':', _, _] => 60_000,
+        [_, _, _, b':', _, _, _, _, _] => 1_000,
+        [_, _, _, b':', ..] => 1,
         _ => return None,
     };
-    let (hours, rest) = parse_digits::<i64>(rest, 2)?;
-    let (minutes, rest) = parse_digits::<i64>(rest.strip_prefix(':').unwrap_or(rest), 2)?;
-    let fits = rest.is_empty() && hours < 24 && minutes < 60;
-    fits.then_some(sign * (hours * 60 + minutes))
+
+    let offset = pieces.to_numeric_offset().unwrap_or(Offset::UTC);
+    let time = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+    let since_1970 = time.duration_since(to_utc(0)) - offset.duration_since(Offset::UTC);
+    let first_ms = i64::try_from(since_1970.as_millis()).ok()?;
+    let last_ms = first_ms + span_ms - 1;
+    (offset.seconds().abs() < 86_400).then_some(TimePeriod { first_ms, last_ms })
 }
 
 /// Parses `10min`, `1h`, `30s`, `2d` or `3w`, with an optional `ago` suffix, into milliseconds.
@@ -181,11 +132,7 @@ pub fn parse(text: &str, now: i64) -> Option<TimePeriod> {
             last_ms: at,
         });
     }
-    let NamedPeriod { start_ms, span_ms } = parse_absolute(text.trim())?;
-    Some(TimePeriod {
-        first_ms: start_ms,
-        last_ms: start_ms + span_ms - 1,
-    })
+    parse_absolute(text.trim())
 }
 
 #[cfg(test)]
@@ -259,6 +206,8 @@ mod tests {
             ("2026-11-21T10:00:00.25Z", ten + 250),
             ("2026-11-21T10:00", ten + 59_999),
             ("2026-11-21 10:00", ten + 59_999),
+            ("2026-11-21_10:00z", ten + 59_999),
+            ("9999-12-31", 253_402_300_799_999),
             ("2026-11-21t11:30:00+01:30", ten + 999),
             ("2026-11-21T05:00-0500", ten + 59_999),
             ("2026-11-21", ten + 14 * 3_600_000 - 1),
@@ -290,6 +239,9 @@ mod tests {
             "2026-00-10",
             "2026-11-21T24:00",
             "2026-11-21T10",
+            "20261121",
+            "2026-11-21T1000",
+            "2026-11-21T10:00[Europe/Berlin]",
             "2026-11-21T10:60",
             "2026-11-21T10:00:00.Z",
             "2026-11-21T10:00+25:00",

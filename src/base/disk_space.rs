@@ -7,6 +7,8 @@ use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::str::FromStr;
 
+use walkdir::WalkDir;
+
 /// A disk is low below a twentieth of its size, or below this many bytes if that is less.
 const LOW_BYTES_MAX: u64 = 10 << 30;
 /// Smaller changes are never reported.
@@ -56,21 +58,13 @@ pub fn measure(path: &std::path::Path) -> std::io::Result<DiskMeasurement> {
 /// a file that goes meanwhile counts nothing. Blocking.
 #[must_use]
 pub fn measure_tree(dir: &std::path::Path) -> u64 {
-    let mut bytes = 0;
     let mut linked_files = HashSet::new();
-    let mut unvisited = vec![dir.to_owned()];
-    while let Some(dir) = unvisited.pop() {
-        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-            match entry.metadata() {
-                Ok(found) if found.is_dir() => unvisited.push(entry.path()),
-                Ok(found) if found.nlink() == 1 || linked_files.insert(found.ino()) => {
-                    bytes += found.blocks() * 512;
-                }
-                _ => {}
-            }
-        }
-    }
-    bytes
+    let entries = WalkDir::new(dir).min_depth(1).into_iter().flatten();
+    entries
+        .flat_map(|entry| entry.path().symlink_metadata())
+        .filter(|found| !found.is_dir() && (found.nlink() == 1 || linked_files.insert(found.ino())))
+        .map(|found| found.blocks() * 512)
+        .sum()
 }
 
 /// The reported state of a node's disk.

@@ -7,8 +7,10 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+use walkdir::WalkDir;
 
 use crate::descriptors::open_with_eviction;
 
@@ -87,9 +89,41 @@ pub(crate) fn write_beside(path: &Path, bytes: &[u8], mode: u32) -> io::Result<(
     Ok((file, temp_path))
 }
 
+/// Removes a tree whose directories may have modes that forbid it. Follows no link, and syncs nothing.
+///
+/// # Errors
+/// Fails on I/O errors, and if there is no such directory.
+pub fn remove_tree(top: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(top) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+        removed => return removed,
+    }
+    // The walk opens a directory only after it has yielded it.
+    for entry in WalkDir::new(top).follow_root_links(false) {
+        let entry = entry?;
+        if entry.file_type().is_dir() {
+            fs::set_permissions(entry.path(), fs::Permissions::from_mode(0o700))?;
+        }
+    }
+    fs::remove_dir_all(top)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_tree_goes_whatever_its_modes_and_no_link_is_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let top = dir.path().join("top");
+        fs::create_dir_all(top.join("a/b")).unwrap();
+        std::os::unix::fs::symlink(dir.path(), top.join("a/b/link")).unwrap();
+        for locked in ["a/b", "a"] {
+            fs::set_permissions(top.join(locked), fs::Permissions::from_mode(0o000)).unwrap();
+        }
+        remove_tree(&top).unwrap();
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+    }
 
     #[test]
     fn create_dirs_is_recursive_and_idempotent() {

@@ -2,31 +2,19 @@
 
 use std::fs;
 
+use procfs::process::Stat;
+use procfs::{FromRead, ProcError, ProcResult};
+
 /// The longest line of parents that is followed.
 const ANCESTORS_MAX: usize = 64;
 
-/// The fields of `/proc/PID/stat` that the node uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ProcessStat {
-    parent: u32,
-    /// All threads have ended, and the parent has yet to collect the process.
-    is_zombie: bool,
-    started_at: u64,
+fn read_stat(pid: u32) -> ProcResult<Stat> {
+    Stat::from_file(format!("/proc/{pid}/stat"))
 }
 
-fn parse_stat(text: &str) -> Option<ProcessStat> {
-    // The name in brackets may contain anything.
-    let fields = Vec::from_iter(text.rsplit_once(") ")?.1.split(' '));
-    Some(ProcessStat {
-        parent: fields.get(1)?.parse().ok()?,
-        is_zombie: fields[0] == "Z" && *fields.get(17)? == "1",
-        started_at: fields.get(19)?.parse().ok()?,
-    })
-}
-
-fn read_stat(pid: u32) -> std::io::Result<Option<ProcessStat>> {
-    let bytes = fs::read(format!("/proc/{pid}/stat"))?;
-    Ok(parse_stat(&String::from_utf8_lossy(&bytes)))
+/// Returns whether all threads have ended, and the parent has yet to collect the process.
+fn is_zombie(stat: &Stat) -> bool {
+    stat.state == 'Z' && stat.num_threads == 1
 }
 
 /// Names one process, also after its id is used again.
@@ -41,7 +29,7 @@ impl ProcessIdentity {
     /// Returns the process that has an id now.
     #[must_use]
     pub fn of(pid: u32) -> Option<Self> {
-        let started_at = read_stat(pid).ok()??.started_at;
+        let started_at = read_stat(pid).ok()?.starttime;
         Some(Self { pid, started_at })
     }
 
@@ -49,8 +37,8 @@ impl ProcessIdentity {
     #[must_use]
     pub fn has_ended(self) -> bool {
         match read_stat(self.pid) {
-            Ok(stat) => stat.is_some_and(|now| now.is_zombie || now.started_at != self.started_at),
-            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+            Ok(now) => is_zombie(&now) || now.starttime != self.started_at,
+            Err(error) => matches!(error, ProcError::NotFound(_)),
         }
     }
 }
@@ -65,7 +53,7 @@ pub fn are_one_process(first: u32, second: u32) -> bool {
 /// Lists a process, its parent, and so on.
 #[must_use]
 pub fn list_lineage(pid: u32) -> Vec<u32> {
-    let parent_of = |child: &u32| Some(read_stat(*child).ok()??.parent);
+    let parent_of = |child: &u32| u32::try_from(read_stat(*child).ok()?.ppid).ok();
     let lineage = std::iter::successors(Some(pid), parent_of).take_while(|pid| *pid != 0);
     lineage.take(ANCESTORS_MAX).collect()
 }
@@ -105,9 +93,11 @@ mod tests {
 
     #[test]
     fn a_process_lives_while_any_thread_does() {
-        let stat = |threads| format!("7 (a) b) Z 1 {}{threads} 0 99 5", "0 ".repeat(15));
-        let parse = |threads| parse_stat(&stat(threads)).unwrap();
-        assert_eq!((parse(1).parent, parse(1).started_at), (1, 99));
-        assert!(parse(1).is_zombie && !parse(2).is_zombie);
+        let mut stat = read_stat(std::process::id()).unwrap();
+        stat.state = 'Z';
+        for (threads, has_ended) in [(1, true), (2, false)] {
+            stat.num_threads = threads;
+            assert_eq!(is_zombie(&stat), has_ended);
+        }
     }
 }

@@ -69,25 +69,6 @@ fn name_hidden(folder: &Path, is_free: impl Fn(&Path) -> bool) -> PathBuf {
     }
 }
 
-/// Removes a tree whose directories may have modes that forbid it.
-fn remove_tree(top: &Path) -> io::Result<()> {
-    match if_present(fs::remove_dir_all(top)) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-        removed => return removed.map(drop),
-    }
-    let mut dirs = vec![top.to_owned()];
-    while let Some(dir) = dirs.pop() {
-        fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
-        for entry in fs::read_dir(&dir)? {
-            let entry = entry?;
-            if entry.file_type()?.is_dir() {
-                dirs.push(entry.path());
-            }
-        }
-    }
-    fs::remove_dir_all(top)
-}
-
 /// Removes the note that says how to mount a folder again. cellfs writes it read-only, so a writable file is the user's.
 fn remove_note(folder: &Path) {
     let note = folder.join(UNMOUNTED_NOTE);
@@ -163,7 +144,7 @@ impl ExportWorkArea {
         if was_interrupted(&self.folder) && self.files.exists() {
             self.set_link(VERIFIED_LINK, NO_INODE)?;
         }
-        remove_tree(&self.files)
+        if_present(durable::remove_tree(&self.files)).map(drop)
     }
 
     pub(super) fn mark_verified(&self, mounted_ms: Option<u64>) -> io::Result<()> {

@@ -11,13 +11,15 @@
 //! therefore takes no lock. Threads: the FUSE workers report, and any other thread waits.
 
 use std::cell::Cell;
+use std::io;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use cellfs_volume::CloseSource;
 use cellfs_volume::inodes::inode::InodeNumber;
+use procfs::FromRead;
+use procfs::process::{Process, Stat};
 
 use super::SharedMountState;
 use super::mount::WORKERS;
@@ -166,25 +168,20 @@ fn poll_until(deadline: Instant, mut is_done: impl FnMut() -> io::Result<bool>) 
 
 /// Returns the thread ids of the workers of all mounts.
 fn list_workers_of_process() -> io::Result<Vec<i32>> {
-    let mut workers = Vec::new();
-    for task in fs::read_dir("/proc/self/task")? {
-        let task = task?;
-        // A thread can end during the listing.
-        let name = fs::read_to_string(task.path().join("comm")).unwrap_or_default();
-        if name.starts_with(WORKER_NAME_PREFIX) {
-            workers.extend(task.file_name().to_string_lossy().parse::<i32>().ok());
-        }
-    }
-    Ok(workers)
+    let tasks = Process::myself().and_then(|process| process.tasks());
+    // A thread can end during the listing.
+    let stats = tasks
+        .map_err(io::Error::other)?
+        .flatten()
+        .flat_map(|task| task.stat());
+    let workers = stats.filter(|stat| stat.comm.starts_with(WORKER_NAME_PREFIX));
+    Ok(workers.map(|stat| stat.pid).collect())
 }
 
 /// Returns whether a thread of this process waits for an event. A preempted thread does not.
 fn is_asleep(thread_id: i32) -> io::Result<bool> {
-    let stat = fs::read_to_string(format!("/proc/self/task/{thread_id}/stat"))?;
-    // The state follows the thread's name, which is in parentheses.
-    Ok(stat
-        .rsplit_once(") ")
-        .is_some_and(|(_, fields)| fields.starts_with('S')))
+    let stat = Stat::from_file(format!("/proc/self/task/{thread_id}/stat"));
+    Ok(stat.map_err(io::Error::other)?.state == 'S')
 }
 
 #[cfg(test)]

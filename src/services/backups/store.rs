@@ -23,6 +23,7 @@ use cellfs_volume::large::content_dir;
 use cellfs_volume::recovery::backup_copy::{CopyTarget, copy_volume};
 use cellfs_volume::state_files::expected::{self, NodeActivity};
 use serde::{Deserialize, Serialize};
+use walkdir::WalkDir;
 
 use super::damage::hash_small_files;
 use super::rules::SavedRules;
@@ -303,16 +304,10 @@ impl BackupDir {
 
 /// Returns whether a directory has a symbolic link, or a file that has further names.
 fn shares_files(dir: &Path) -> bool {
-    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.any(|entry| {
-        entry.metadata().is_ok_and(|file| {
-            if file.is_dir() {
-                shares_files(&entry.path())
-            } else {
-                file.is_symlink() || file.nlink() > 1
-            }
-        })
-    })
+    let entries = WalkDir::new(dir).min_depth(1).into_iter().flatten();
+    entries
+        .flat_map(|entry| entry.path().symlink_metadata())
+        .any(|file| file.is_symlink() || (!file.is_dir() && file.nlink() > 1))
 }
 
 /// Fails if a state directory is a backup, or shares files with one. A node would change those files.

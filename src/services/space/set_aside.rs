@@ -3,10 +3,9 @@
 //! Invariant: a name deletes only items of that list. If one name is wrong, nothing is deleted. Threads: any that may block.
 
 use std::ffi::OsString;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use cellfs_base::id::VolumeName;
@@ -131,31 +130,12 @@ fn select<'a>(
     Ok(all.iter().filter(is_selected).collect())
 }
 
-/// Lets the owner empty every directory of a tree. Some tools make their directories read-only.
-fn unlock_directories(top: &Path) -> io::Result<()> {
-    let mut unvisited = vec![top.to_owned()];
-    while let Some(dir) = unvisited.pop() {
-        fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            if entry.file_type()?.is_dir() {
-                unvisited.push(entry.path());
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Deletes a file or a tree durably, and follows no link.
 fn delete_place(path: &Path) -> io::Result<()> {
-    if !path.symlink_metadata()?.is_dir() {
+    if path.symlink_metadata()?.is_dir() {
+        durable::remove_tree(path)?;
+    } else {
         fs::remove_file(path)?;
-    } else if let Err(error) = fs::remove_dir_all(path) {
-        if error.kind() != io::ErrorKind::PermissionDenied {
-            return Err(error);
-        }
-        unlock_directories(path)?;
-        fs::remove_dir_all(path)?;
     }
     path.parent().map_or(Ok(()), durable::sync_dir)
 }

@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cellfs_base::durable;
+use cellfs_base::io_error::if_present;
+use walkdir::WalkDir;
 
 use super::repack::{
     discard_partial_packs, git, list_indexes, open_index, redundant_packs, remove, run,
@@ -59,20 +61,12 @@ pub fn size(repo: &Path) -> io::Result<RepoSize> {
         }
     }
 
-    let mut dirs = vec![repo.join("objects")];
-    while let Some(dir) = dirs.pop() {
-        let is_loose = dir.file_name().is_some_and(|n| n.len() == 2);
-        for e in fs::read_dir(&dir)? {
-            let e = e?;
-            match e.metadata() {
-                Ok(m) if m.is_dir() => dirs.push(e.path()),
-                Ok(m) => {
-                    out.bytes += m.blocks() * 512;
-                    out.objects += u64::from(is_loose);
-                }
-                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                Err(e) => return Err(e),
-            }
+    for entry in WalkDir::new(repo.join("objects")).min_depth(1) {
+        let path = entry?.into_path();
+        if let Some(file) = if_present(path.symlink_metadata())?.filter(|file| !file.is_dir()) {
+            let group = path.parent().and_then(Path::file_name);
+            out.bytes += file.blocks() * 512;
+            out.objects += u64::from(group.is_some_and(|name| name.len() == 2));
         }
     }
     Ok(out)

@@ -13,6 +13,7 @@ use cellfs_base::durable;
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::if_present;
 use cellfs_storage::git::prune;
+use walkdir::WalkDir;
 
 use crate::history::writer::CommitWriter;
 use crate::state_files::{DeclaredFile, STATE_FILES};
@@ -98,16 +99,11 @@ fn is_unfinished_pack(file: &Path) -> bool {
 
 /// Writes [`OBJECT_FILES_LIST`] into a new copy.
 fn list_object_files(dir: &Path) -> io::Result<()> {
-    let objects = dir.join("git/objects");
     let mut text = String::new();
-    for group in fs::read_dir(&objects)? {
-        let group = group?;
-        if group.file_name() == "info" || !group.file_type()?.is_dir() {
-            continue;
-        }
-        for file in fs::read_dir(group.path())? {
-            let path = Path::new(&group.file_name()).join(file?.file_name());
-            text += &format!("{}\n", path.display());
+    for entry in WalkDir::new(dir.join("git/objects")).min_depth(2) {
+        let entry = entry?;
+        if !entry.relative_path().starts_with("info") {
+            text += &format!("{}\n", entry.relative_path().display());
         }
     }
 

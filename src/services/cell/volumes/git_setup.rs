@@ -12,6 +12,7 @@ use cellfs_base::git_program::git_program;
 use cellfs_base::io_error::ignore_not_found;
 use cellfs_storage::git::repo::BareRepo;
 use rustix::process::{DumpableBehavior, dumpable_behavior};
+use walkdir::WalkDir;
 
 /// The hooks that git runs during a push.
 pub const HOOK_NAMES: [&str; 2] = ["pre-receive", "proc-receive"];
@@ -278,15 +279,8 @@ fn sync(path: &Path) -> std::io::Result<()> {
 
 /// Recursively syncs a small directory tree.
 fn sync_tree(dir: &Path) -> std::io::Result<()> {
-    for entry in std::fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            sync_tree(&entry.path())?;
-        } else {
-            sync(&entry.path())?;
-        }
-    }
-    sync(dir)
+    let mut entries = WalkDir::new(dir).contents_first(true).into_iter();
+    entries.try_for_each(|entry| sync(entry?.path()))
 }
 
 fn io(path: &Path) -> impl FnOnce(std::io::Error) -> RepoError {

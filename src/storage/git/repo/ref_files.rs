@@ -6,6 +6,8 @@ use std::path::Path;
 
 use cellfs_base::durable;
 use cellfs_base::id::Oid;
+use cellfs_base::io_error::if_present;
+use walkdir::WalkDir;
 
 use super::BareRepo;
 
@@ -76,26 +78,15 @@ impl BareRepo {
     /// Fails on I/O errors.
     pub fn refs(&self) -> io::Result<Vec<(String, Option<Oid>)>> {
         let mut out = Vec::new();
-        let mut queue = vec!["refs".to_owned()];
-        while let Some(at) = queue.pop() {
-            let dir = self.path.join(&at);
-            let entries = match fs::read_dir(&dir) {
-                // The directory's last ref was removed during the walk.
-                Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                other => other.map_err(|error| with_path(&dir, &error))?,
-            };
-            for e in entries {
-                let e = e?;
-                let Ok(name) = e.file_name().into_string() else {
-                    continue;
-                };
-                let name = format!("{at}/{name}");
-                if e.file_type()?.is_dir() {
-                    queue.push(name);
-                } else {
-                    let id = self.get_ref(&name);
-                    out.push((name, id));
-                }
+        for entry in WalkDir::new(self.path.join("refs")).min_depth(1) {
+            // A directory goes if its last ref is removed during the walk.
+            if let Some(entry) = if_present(entry.map_err(io::Error::from))?
+                && !entry.file_type().is_dir()
+                && let Some(name) = entry.relative_path().to_str()
+            {
+                let name = format!("refs/{name}");
+                let id = self.get_ref(&name);
+                out.push((name, id));
             }
         }
         Ok(out)
@@ -115,14 +106,6 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
 
 /// Removes a directory that contains only directories.
 fn remove_empty_tree(dir: &Path) -> io::Result<()> {
-    let mut dirs = vec![dir.to_owned()];
-    let mut listed = 0;
-    while let Some(next) = dirs.get(listed) {
-        for entry in fs::read_dir(next)? {
-            let entry = entry?;
-            dirs.extend(entry.file_type()?.is_dir().then(|| entry.path()));
-        }
-        listed += 1;
-    }
-    dirs.iter().rev().try_for_each(fs::remove_dir)
+    let mut entries = WalkDir::new(dir).contents_first(true).into_iter();
+    entries.try_for_each(|entry| fs::remove_dir(entry?.path()))
 }
