@@ -435,6 +435,19 @@ fn flag_overrides_environment_overrides_file() {
 }
 
 #[test]
+fn the_former_variable_of_a_setting_counts_unless_the_present_one_is_set() {
+    let home = CliFixture::new();
+    for (variable, value) in [("CELLFS_ZONE", "3"), ("CELLFS_COPIES_BEFORE_DROP", "2")] {
+        let mut command = home.command(&["config"]);
+        command.env("CELLFS_COPIES", "3").env(variable, "2");
+        let output: CommandOutput = command.output().expect("runs").into();
+        let mut rows = output.out.lines();
+        let row = rows.find(|row| row.starts_with("copies-before-drop"));
+        assert!(row.expect("a row").trim_end().ends_with(value), "{row:?}");
+    }
+}
+
+#[test]
 fn help_version_and_closed_stdout_work() {
     let home = CliFixture::new();
     assert!(home.ok(&["--help"]).contains("exit-codes"));
