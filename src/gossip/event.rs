@@ -151,7 +151,7 @@ pub struct GossipMetrics {
     pub sent_bytes: u64,
     /// Bytes of frames taken from the transport.
     pub received_bytes: u64,
-    /// Frames skipped because a later release sent them.
+    /// Frames skipped because they have another version of the protocol, a newer or an older one.
     pub newer_frames: u64,
     /// Frames skipped because they are damaged or belong to another group.
     pub malformed_frames: u64,

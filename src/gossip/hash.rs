@@ -1,4 +1,4 @@
-//! Hashes that every node must compute alike, in every release.
+//! Hashes that every node must compute alike.
 
 use ring::digest::{SHA256, digest};
 

@@ -26,7 +26,9 @@ use serde::{Deserialize, Serialize};
 
 use self::flow::UpdateFlow;
 use self::fragments::FragmentAssembly;
-use self::frame::{BroadcastBody, FrameCodec, FrameRejection, GossipMessage, encode_after};
+use self::frame::{
+    BroadcastBody, FrameCodec, FrameRejection, GOSSIP_FRAME_VERSION, GossipMessage, encode_after,
+};
 use self::membership::MemberDoubt;
 pub(crate) use self::messages::AwaitedAnswers;
 use self::messages::PendingAcks;
@@ -190,24 +192,25 @@ impl GossipProtocol {
         self.metrics.received_bytes += frame.len() as u64;
         match self.codec.decode(frame) {
             Ok((key, messages)) => {
-                let is_marked = messages.iter().any(GossipMessage::is_version_mark);
                 for message in messages {
-                    self.handle((key, from), message, is_marked, now);
+                    self.handle((key, from), message, now);
                 }
             }
-            Err(FrameRejection::NewerVersion) => self.metrics.newer_frames += 1,
+            Err(FrameRejection::OtherVersion(version)) => {
+                self.metrics.newer_frames += 1;
+                if self.metrics.newer_frames.is_power_of_two() {
+                    tracing::warn!(
+                        target: "cellfs::gossip::protocol",
+                        "skipping the frames of {from}, which have version {version} and not \
+                         {GOSSIP_FRAME_VERSION}: build all members with the same release of cellfs"
+                    );
+                }
+            }
             Err(FrameRejection::Malformed) => self.metrics.malformed_frames += 1,
         }
     }
 
-    /// Handles a message. `is_marked` says whether its frame has the mark of version 2.
-    fn handle(
-        &mut self,
-        sender: FrameSender,
-        message: GossipMessage,
-        is_marked: bool,
-        now: Duration,
-    ) {
+    fn handle(&mut self, sender: FrameSender, message: GossipMessage, now: Duration) {
         let (key, addr) = sender;
         match message {
             GossipMessage::Join(delta) => self.hear_join(sender, &delta, now),
@@ -235,10 +238,7 @@ impl GossipProtocol {
                     Some(Err(_) | Ok(GossipMessage::Fragment(_))) => {
                         self.metrics.malformed_frames += 1;
                     }
-                    Some(Ok(message)) => {
-                        let is_marked = false;
-                        self.handle(sender, message, is_marked, now);
-                    }
+                    Some(Ok(message)) => self.handle(sender, message, now),
                 }
             }
             // Another process has this node's name. The messages above settle which one stays.
@@ -254,14 +254,13 @@ impl GossipProtocol {
                 if let Some(link) = self.overlay.links.get_mut(&key) {
                     link.differs = checksum != self.table.checksum();
                     link.checksum = checksum;
-                    link.reads_version_2 = is_marked;
                     if status.needs_answer() {
                         link.pace.owe_heartbeat();
                     }
                 }
                 self.check_sender(key, addr);
                 self.update_router(now);
-                self.router.hear_status(key, &status, is_marked, now);
+                self.router.hear_status(key, &status, now);
             }
             GossipMessage::Payload(payload) => {
                 self.hear_payload(sender, &payload, PayloadDelivery::Spreading, now);

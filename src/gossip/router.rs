@@ -151,8 +151,7 @@ struct RouterLink {
     waiting_since: Duration,
     /// A position of the neighbour's log.
     expected: u64,
-    /// Whether the neighbour understands [`RouterMessage::Overdue`], and the ids to send in it.
-    takes_overdue: bool,
+    /// The ids to send in the next [`RouterMessage::Overdue`].
     overdue: Vec<BroadcastId>,
 }
 
@@ -281,7 +280,7 @@ impl BroadcastRouter {
         for (&peer, link) in self.links.iter_mut().filter(|(p, _)| !holders.contains(p)) {
             let is_edge =
                 |tree: &TreePosition| is_pushed && (link.is_child || tree.parent == Some(peer));
-            if tree.is_some() && is_fetched && link.takes_overdue {
+            if tree.is_some() && is_fetched && link.heard.is_some() {
                 let age = Duration::from_millis(payload.age_ms.into());
                 if link.age_max(self.timing.retention, now) >= Some(age) {
                     link.overdue.push(payload.id);
@@ -312,13 +311,7 @@ impl BroadcastRouter {
     }
 
     /// Handles a neighbour's status.
-    pub(crate) fn hear_status(
-        &mut self,
-        peer: u64,
-        status: &LinkStatus,
-        takes_overdue: bool,
-        now: Duration,
-    ) {
+    pub(crate) fn hear_status(&mut self, peer: u64, status: &LinkStatus, now: Duration) {
         let Some(link) = self.links.get(&peer) else {
             return;
         };
@@ -343,7 +336,6 @@ impl BroadcastRouter {
             link.acknowledged = status.acknowledged;
             link.waiting_since = now;
         }
-        link.takes_overdue = takes_overdue;
         let uptime = Duration::from_millis(status.uptime_ms.into());
         let is_first = link.heard.replace((now, uptime)).is_none();
         link.is_child = status.is_graft;

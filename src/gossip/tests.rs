@@ -1,12 +1,12 @@
 //! Tests of whole groups, on the memory transport in virtual time unless they concern sockets.
 
 mod broadcasts;
-mod first_release;
 mod garbage;
 mod joining;
 mod lifecycle;
 mod membership;
 mod reconciliation;
+mod recorded;
 mod replies;
 #[cfg(feature = "eval")]
 mod scenarios;

@@ -3,9 +3,6 @@
 //! A frame is a CRC-32 (little endian), a version byte, the sender's key (little endian) and one or
 //! more postcard messages. The checksum covers the group's name and the rest of the frame. The
 //! checksum and the version byte keep their place in every version.
-//!
-//! A node of version 1 drops a whole frame for one unknown message. The messages of version 2
-//! therefore travel in frames of their own, and all other messages still in frames of version 1.
 
 use std::net::SocketAddr;
 
@@ -19,9 +16,8 @@ use crate::router::{BroadcastId, BroadcastPayload, LinkStatus};
 use crate::table::{DeltaBatch, MemberDelta, PartialDigest, TableSummary};
 use crate::transport::FRAME_BYTES_MAX;
 
-/// The newest version that this release reads and writes.
-pub(crate) const GOSSIP_FRAME_VERSION: u8 = 2;
-const VERSION_OFFSET: usize = 4;
+/// The only version that a node reads and writes. Any change of the messages raises it.
+pub(crate) const GOSSIP_FRAME_VERSION: u8 = 3;
 const HEADER_BYTES: usize = 4 + 1 + 8;
 /// Upper bounds for an encoded heartbeat without its ids, and for an id.
 const HEARTBEAT_BYTES: usize = 96;
@@ -29,7 +25,7 @@ const ID_BYTES: usize = 18;
 /// An upper bound for the kind of a message and the length of its list.
 const LIST_OVERHEAD_BYTES: usize = 4;
 
-/// A message from one node to another. Variants may only be appended.
+/// A message from one node to another.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum GossipMessage {
     Heartbeat {
@@ -50,7 +46,6 @@ pub(crate) enum GossipMessage {
     /// A broadcast sent again by its author, to be acknowledged even if it is a duplicate.
     Reminder(BroadcastPayload),
     Ack(BroadcastId),
-    // Version 2 begins here.
     /// Broadcasts that the sender had to fetch. The receiver should not wait for the tree.
     Overdue(Vec<BroadcastId>),
     Reply(ApplicationReply),
@@ -60,29 +55,8 @@ pub(crate) enum GossipMessage {
     Fragment(MessageFragment),
 }
 
-impl GossipMessage {
-    /// Follows each heartbeat, and says that the sender reads version 2. A node of version 1 never
-    /// sends an empty fetch, and ignores it.
-    const VERSION_MARK: Self = Self::Fetch(Vec::new());
-
-    pub(super) fn is_version_mark(&self) -> bool {
-        matches!(self, Self::Fetch(ids) if ids.is_empty())
-    }
-
-    fn version(&self) -> u8 {
-        match self {
-            Self::Overdue(_)
-            | Self::Reply(_)
-            | Self::ReplyAck(_)
-            | Self::MoreDeltas(_)
-            | Self::Fragment(_) => 2,
-            _ => 1,
-        }
-    }
-}
-
 /// The content of a broadcast. If the author waits for replies, its waiting time follows, in
-/// milliseconds (u32). A node of version 1 ignores those bytes, and passes them on.
+/// milliseconds (u32).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum BroadcastBody {
     Delta(MemberDelta<MemberIdentity>),
@@ -110,7 +84,7 @@ pub(crate) struct ApplicationReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FrameRejection {
     Malformed,
-    NewerVersion,
+    OtherVersion(u8),
 }
 
 /// Encodes and decodes the frames of one group.
@@ -150,15 +124,9 @@ impl FrameCodec {
     }
 
     fn pack(&self, message: GossipMessage, frames: &mut Vec<Vec<u8>>) {
-        let mut frame = encode_after(self.header(message.version()), &message);
-        if matches!(message, GossipMessage::Heartbeat { .. }) {
-            frame = encode_after(frame, &GossipMessage::VERSION_MARK);
-        }
+        let frame = encode_after(self.header(), &message);
         let bytes = &frame[HEADER_BYTES..];
-        let has_room = |last: &&mut Vec<u8>| {
-            last[VERSION_OFFSET] == message.version()
-                && last.len() + bytes.len() <= self.frame_bytes_max
-        };
+        let has_room = |last: &&mut Vec<u8>| last.len() + bytes.len() <= self.frame_bytes_max;
         if let Some(last) = frames.last_mut().filter(has_room) {
             return last.extend_from_slice(bytes);
         }
@@ -198,9 +166,9 @@ impl FrameCodec {
         parts.chain([GossipMessage::Deltas(batch)]).collect()
     }
 
-    fn header(&self, version: u8) -> Vec<u8> {
+    fn header(&self) -> Vec<u8> {
         let mut header = Vec::with_capacity(128);
-        header.extend([0, 0, 0, 0, version]);
+        header.extend([0, 0, 0, 0, GOSSIP_FRAME_VERSION]);
         header.extend(self.own_key.to_le_bytes());
         header
     }
@@ -227,13 +195,10 @@ impl FrameCodec {
             return Err(malformed);
         }
 
-        let rest = match rest.split_first() {
-            Some((1..=GOSSIP_FRAME_VERSION, rest)) => rest,
-            Some((version, _)) if *version > GOSSIP_FRAME_VERSION => {
-                return Err(FrameRejection::NewerVersion);
-            }
-            _ => return Err(malformed),
-        };
+        let (&version, rest) = rest.split_first().ok_or(malformed)?;
+        if version != GOSSIP_FRAME_VERSION {
+            return Err(FrameRejection::OtherVersion(version));
+        }
         let (sender, mut rest) = rest.split_first_chunk().ok_or(malformed)?;
         let mut messages = Vec::new();
         while !rest.is_empty() {

@@ -4,8 +4,8 @@
 //! on the ring of keys. The member table serves as the passive view, so no shuffle is needed. The
 //! ring guarantees that every member is watched, and that healed partitions grow together.
 //!
-//! A link of the active view that is not on the ring is *quiet*, if both ends read version 2 of
-//! the frames. A quiet link leaves out most heartbeats, and its failure detector allows for that.
+//! A link of the active view that is not on the ring is *quiet*. A quiet link leaves out most
+//! heartbeats, and its failure detector allows for that.
 //!
 //! Invariant: a link exists while at least one end claims it. Only an end that claims a link
 //! suspects the other end. Pure logic.
@@ -68,8 +68,6 @@ pub(super) struct OverlayLink {
     pub(super) addr: SocketAddr,
     pub(super) claim: LinkClaim,
     peer_claim: LinkClaim,
-    /// Whether the neighbour's last heartbeat had the mark of version 2.
-    pub(super) reads_version_2: bool,
     /// Whether the neighbour's last heartbeat showed a different member table.
     pub(super) differs: bool,
     /// The checksum in that heartbeat.
@@ -88,7 +86,7 @@ impl OverlayLink {
             is_ring: false,
             view: ViewState::Active,
         };
-        self.reads_version_2 && self.claim == view_only && self.peer_claim == view_only
+        self.claim == view_only && self.peer_claim == view_only
     }
 
     /// Returns whether the neighbour's member table is worth a comparison.
@@ -153,7 +151,6 @@ impl NeighborOverlay {
             addr,
             claim: LinkClaim::default(),
             peer_claim: LinkClaim::default(),
-            reads_version_2: false,
             differs: false,
             checksum: [0; 4],
             pace: LinkPace::default(),

@@ -1,4 +1,4 @@
-//! Frames that no well-behaved node of this release sends.
+//! Frames that no well-behaved member sends.
 
 use super::*;
 use crate::protocol::frame::{FrameCodec, GOSSIP_FRAME_VERSION};
@@ -87,22 +87,17 @@ fn damaged_frames_with_a_correct_checksum_cause_no_panic() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn newer_frames_and_other_groups_are_skipped_and_counted() {
+async fn other_versions_and_other_groups_are_skipped_and_counted() {
     let network = network(3);
     let nodes = group(&network, 2, Config::lan()).await;
-    let newer = FrameCodec::new("", 0, FRAME_BYTES_MAX).seal(vec![
-        0,
-        0,
-        0,
-        0,
-        GOSSIP_FRAME_VERSION + 1,
-        42,
-    ]);
-    network.transport().send(nodes[0].addr(), newer);
+    for version in [1, GOSSIP_FRAME_VERSION - 1, GOSSIP_FRAME_VERSION + 1] {
+        let frame = FrameCodec::new("", 0, FRAME_BYTES_MAX).seal(vec![0, 0, 0, 0, version, 42]);
+        network.transport().send(nodes[0].addr(), frame);
+    }
     let stranger = builder(&network, "stranger").group("other");
     let stranger = stranger.seeds([nodes[0].addr()]).start().await.unwrap();
     let metrics = nodes[0].metrics();
-    assert_eq!(metrics.newer_frames, 1);
+    assert_eq!(metrics.newer_frames, 3);
     assert!(metrics.malformed_frames > 0);
     assert_eq!((alive(&nodes[0]), alive(&stranger)), (2, 1));
 }
