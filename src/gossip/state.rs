@@ -44,6 +44,21 @@ pub(crate) struct StateDelta {
 }
 
 impl StateDelta {
+    /// Returns the delta that holds a whole state: each live key with its value and version.
+    pub(crate) fn whole<'a>(to: u64, live: impl Iterator<Item = (&'a str, &'a str, u64)>) -> Self {
+        let entries = live.map(|(key, value, version)| VersionedEntry {
+            key: key.into(),
+            value: Some(value.into()),
+            version,
+        });
+        Self {
+            from: 0,
+            to,
+            entries: entries.collect(),
+            live_keys: None,
+        }
+    }
+
     /// Returns an upper bound for the encoded size.
     pub(crate) fn size(&self) -> usize {
         let keys = self.live_keys.as_ref().map_or(0, Vec::len);
@@ -67,29 +82,44 @@ impl VersionedState {
         self.version
     }
 
-    pub(crate) fn get(&self, key: &str) -> Option<&str> {
+    /// Returns the value of a live key.
+    pub fn get(&self, key: &str) -> Option<&str> {
         self.entries.get(self.find(key).ok()?)?.value.as_deref()
     }
 
     /// Returns the live keys and their values, sorted by key.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.below("")
+    }
+
+    /// Like [`Self::iter`], for the keys that start with `prefix`.
+    pub fn below(&self, prefix: &str) -> impl Iterator<Item = (&str, &str)> {
+        let first = self.entries.partition_point(|entry| *entry.key < *prefix);
+        self.entries[first..]
+            .iter()
+            .take_while(move |entry| entry.key.starts_with(prefix))
+            .filter_map(|entry| Some((&*entry.key, entry.value.as_deref()?)))
+    }
+
+    /// Returns the latest write of each key with its version. A deletion has no value.
+    pub fn writes(&self) -> impl Iterator<Item = (&str, Option<&str>, u64)> {
         let entries = self.entries.iter();
-        entries.filter_map(|entry| Some((&*entry.key, entry.value.as_deref()?)))
+        entries.map(|entry| (&*entry.key, entry.value.as_deref(), entry.version))
+    }
+
+    /// Returns the version up to which [`Self::writes`] may lack deletions.
+    pub fn floor(&self) -> u64 {
+        self.floor
     }
 
     /// Records a write by the owner, with the next version.
-    pub(crate) fn write(&mut self, key: &str, value: Option<&str>) {
-        self.write_at(key, value, self.version + 1);
-    }
-
-    /// Records a write by the owner. `version` must exceed the state's version.
-    pub fn write_at(&mut self, key: &str, value: Option<&str>, version: u64) {
+    pub fn write(&mut self, key: &str, value: Option<&str>) {
+        self.version += 1;
         self.put(VersionedEntry {
             key: key.into(),
             value: value.map(Into::into),
-            version,
+            version: self.version,
         });
-        self.version = version;
         self.drop_old_tombstones();
     }
 
@@ -173,7 +203,7 @@ impl VersionedState {
     }
 
     /// Returns the changes that lead from `old` to this state.
-    pub(crate) fn changes_from(&self, old: &Self) -> Vec<KeyChange> {
+    pub fn changes_from(&self, old: &Self) -> Vec<KeyChange> {
         let gone = old.iter().filter(|(key, _)| self.get(key).is_none());
         let new = self.iter().filter(|(k, value)| old.get(k) != Some(value));
         gone.map(|(key, _)| (key.to_owned(), None))

@@ -83,7 +83,8 @@ pub struct PartialDigest {
 pub struct MemberDelta<I> {
     #[serde(with = "postcard::fixint::le")]
     pub(crate) key: u64,
-    pub(crate) generation: u64,
+    /// The member's run.
+    pub generation: u64,
     /// Present if the delta starts at version 0.
     identity: Option<I>,
     pub(crate) is_doubted: bool,
@@ -91,6 +92,22 @@ pub struct MemberDelta<I> {
 }
 
 impl<I: RecordIdentity> MemberDelta<I> {
+    /// Returns a member's whole state at `version`, from each live key with its value and version.
+    pub fn whole<'a>(
+        identity: I,
+        generation: u64,
+        version: u64,
+        live: impl Iterator<Item = (&'a str, &'a str, u64)>,
+    ) -> Self {
+        Self {
+            key: identity.key(),
+            generation,
+            identity: Some(identity),
+            is_doubted: false,
+            state: StateDelta::whole(version, live),
+        }
+    }
+
     /// Returns an upper bound for the encoded size.
     pub(crate) fn size(&self) -> usize {
         DELTA_OVERHEAD_BYTES + self.identity.as_ref().map_or(0, I::size) + self.state.size()
@@ -189,12 +206,20 @@ impl<I: RecordIdentity> StateTable<I> {
         self.own_key
     }
 
-    pub(crate) fn own(&self) -> &MemberRecord<I> {
+    /// Returns the local node's record.
+    pub fn own(&self) -> &MemberRecord<I> {
         &self.records[&self.own_key]
     }
 
-    pub(crate) fn get(&self, key: u64) -> Option<&MemberRecord<I>> {
+    /// Returns the record of the member with a key.
+    pub fn get(&self, key: u64) -> Option<&MemberRecord<I>> {
         self.records.get(&key)
+    }
+
+    /// Returns the member that a delta concerns, if the table or the delta names the member.
+    pub fn identify(&self, delta: &MemberDelta<I>) -> Option<I> {
+        let known = self.get(delta.key).map(|record| &record.identity);
+        known.or(delta.identity.as_ref()).cloned()
     }
 
     /// Lists all records with their keys, in key order.

@@ -122,8 +122,6 @@ impl PeerNetwork {
         let transport = transport.with_proxy(config.reach.tcp_proxy.clone());
         let (events, from) = PeerEventSender::new();
         let core = Arc::new(PeerContext::new(config, cell, transport, handler, events)?);
-        let known = core.with_log(|log| log.statuses().clone());
-        core.gossip.set_known_nodes(known.into_keys());
         // Tickets that the first release issued have no verifier yet.
         let now_s = clock::now_ms() / 1000;
         let unused = core.invites.lock().await.unused_terms(core.me, now_s);
@@ -448,7 +446,7 @@ impl PeerNetwork {
     /// Returns a value of the node's own gossiped state.
     #[must_use]
     pub fn own_state(&self, key: &str) -> Option<String> {
-        lock(&self.core.gossip.own).get(key).cloned()
+        self.core.gossip.own_value(key)
     }
 
     /// Sets a key in the node's gossiped state.
@@ -479,7 +477,7 @@ impl PeerNetwork {
         &self,
         is_wanted: impl Fn(&str) -> bool,
     ) -> BTreeMap<NodeId, BTreeMap<String, String>> {
-        self.core.gossip.states(self.core.me, &is_wanted)
+        self.core.gossip.states(&is_wanted)
     }
 
     /// Lists the nodes that have left or were forgotten.
@@ -494,13 +492,14 @@ impl PeerNetwork {
     /// Lists the last known values of other members whose keys start with `prefix`.
     #[must_use]
     pub fn state_values_below(&self, prefix: &str) -> Vec<(NodeId, String)> {
-        self.core.gossip.values_below(prefix)
+        let found = self.core.gossip.values_below(prefix).into_iter();
+        found.map(|found| (found.node, found.value)).collect()
     }
 
     /// Returns the last known gossiped state of one member.
     #[must_use]
     pub fn state_of(&self, node: NodeId) -> BTreeMap<String, String> {
-        self.core.gossip.state_of(node, self.core.me)
+        self.core.gossip.state_of(node)
     }
 
     /// Returns one value of another member's last known gossiped state.

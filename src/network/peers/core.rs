@@ -16,7 +16,6 @@ use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
 use cellfs_base::{clock, jobs};
-use cellfs_gossip::table::StateTable;
 use futures::FutureExt;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -47,7 +46,6 @@ use super::routing::forwarding::ForwardingState;
 use super::routing::route::HopId;
 use super::spreading::flood::FloodFilter;
 use super::spreading::gossip::GossipState;
-use super::spreading::large_cell::TableMember;
 use crate::replicated_set::ReplicatedSet;
 
 /// Clock skew above this many seconds is reported.
@@ -86,8 +84,6 @@ pub(crate) struct PeerContext {
     pub(super) flood: Mutex<FloodFilter>,
     pub(super) announced: AtomicU64,
     pub(super) relay: StatementRelay,
-    /// The gossiped state, for partial digests.
-    pub(super) state_table: Mutex<StateTable<TableMember>>,
     pub(super) demand: DemandState,
     /// The addresses at which members announce themselves on the local network.
     pub(super) nearby: Mutex<BTreeMap<NodeId, Vec<SocketAddr>>>,
@@ -128,7 +124,7 @@ impl PeerContext {
             cell: cell.id(),
             generation,
             transport,
-            gossip: GossipState::default(),
+            gossip: GossipState::new(cell.me, generation),
             invites: tokio::sync::Mutex::new(InviteLedger::load(cell.paths.invites())?),
             verifiers: Mutex::new(verifiers.ok().flatten().unwrap_or_default()),
             refusals: Mutex::default(),
@@ -148,7 +144,6 @@ impl PeerContext {
             flood: Mutex::default(),
             announced: AtomicU64::new(0),
             relay: StatementRelay::default(),
-            state_table: Mutex::new(StateTable::new(TableMember { node: cell.me }, generation)),
             demand: DemandState::default(),
             nearby: Mutex::default(),
             mapping: Mutex::default(),
@@ -350,7 +345,6 @@ impl PeerContext {
                 None => link.conn.refuse(&PeerRefusal::VoidCertificate),
             }
         }
-        self.gossip.set_known_nodes(after.keys().copied());
         self.events.emit(PeerEvent::MembershipChanged);
         self.notify_changed();
     }

@@ -3,6 +3,7 @@
 pub(crate) mod announce;
 pub(crate) mod flood;
 pub(crate) mod gossip;
+mod gossip_intake;
 pub(crate) mod gossip_pace;
 pub(crate) mod gossip_tasks;
 pub(crate) mod large_cell;

@@ -5,7 +5,8 @@ use cellfs_gossip::table::{DeltaEffect, StateTable};
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
 
 use super::handshake::{encode_frame, read_frame, sample_addrs};
-use crate::peers::spreading::large_cell::{LargeCellMessage, TableMember};
+use crate::peers::spreading::gossip::TableMember;
+use crate::peers::spreading::large_cell::LargeCellMessage;
 
 /// Checks a message of chitchat.
 pub fn check_chitchat(mut bytes: &[u8]) -> bool {
@@ -32,7 +33,7 @@ fn make_table(byte: u8) -> StateTable<TableMember> {
     let node = NodeId([byte; 32]);
     let mut table = StateTable::new(TableMember { node }, 1);
     table.update(table.own_key(), |own| {
-        own.state.write_at("key", Some("value"), 1);
+        own.state.write("key", Some("value"));
     });
     table
 }
@@ -42,7 +43,6 @@ pub fn check_table(mut bytes: &[u8]) -> bool {
     let mut table = make_table(1);
     while let Some(message) = read_frame(&mut bytes, 64 << 10) {
         match message {
-            LargeCellMessage::TreeStatus | LargeCellMessage::TreeFetch => {}
             LargeCellMessage::Summary(summary) => _ = table.answer_summary(&summary),
             LargeCellMessage::Digest(digest) => _ = table.answer_digest(&digest),
             LargeCellMessage::Deltas(batch) => {
@@ -55,9 +55,7 @@ pub fn check_table(mut bytes: &[u8]) -> bool {
         }
     }
 
-    let own = table.records().find(|(key, _)| *key == table.own_key());
-    let (_, own) = own.expect("a table keeps its own record");
-    assert!(own.state.iter().eq([("key", "value")]));
+    assert!(table.own().state.iter().eq([("key", "value")]));
     table.records().count() > 1
 }
 
@@ -66,7 +64,7 @@ pub fn table_seeds() -> Vec<Vec<u8>> {
     let mut ours = make_table(1);
     let mut theirs = make_table(2);
     let mut seed = Vec::new();
-    for version in [2, 3] {
+    for _ in 0..2 {
         let summary = theirs.summary();
         let digest = ours.answer_summary(&summary).expect("the tables differ");
         let batch = theirs.answer_digest(&digest);
@@ -77,7 +75,7 @@ pub fn table_seeds() -> Vec<Vec<u8>> {
         seed.extend(encode_frame(&LargeCellMessage::Deltas(batch)));
         seed.extend(encode_frame(&LargeCellMessage::Digest(digest)));
         theirs.update(theirs.own_key(), |own| {
-            own.state.write_at("key", None, version);
+            own.state.write("key", None);
         });
     }
     vec![seed]

@@ -268,11 +268,12 @@ pub(crate) fn all_pending(core: &PeerContext) -> Vec<PendingAdmission> {
         .collect();
     for gossiped in core
         .gossip
-        .with_prefix(crate::peers::spreading::gossip::KEY_PENDING)
+        .values_below(crate::peers::spreading::gossip::KEY_PENDING)
     {
         let member = gossiped.node;
         let joiner = gossiped.key_suffix.parse::<NodeId>().ok();
         if let Some(joiner) = joiner
+            && core.gossip.is_alive(member)
             && let Some(pending::GossipedJoiner { code, addr, name }) =
                 pending::from_text(&gossiped.value)
         {

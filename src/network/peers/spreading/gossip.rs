@@ -1,24 +1,22 @@
-//! Gossips member state with chitchat, over the peer links.
+//! The gossiped state of all members, this node included.
 //!
-//! Invariant: `own` is the source of truth for the local state. chitchat is fed from `own`, and so
-//! can be restarted with a higher generation whenever its loop dies. Remote state is copied into
-//! `seen`, keeping only the newest incarnation per node. Events are derived from `seen`, because
-//! chitchat does not report deletions.
+//! Invariant: one table holds each state with its versions, and every read and write goes to that table. chitchat and the
+//! partial digests of a large cell only carry states between the tables of the nodes. The table keeps the last state of a
+//! member for as long as that member is absent.
 //!
-//! chitchat's addresses are synthesized from node keys, so a node stays the same member after an
-//! address change. The transport's `send` only queues on a link, and `recv` never fails. Tasks:
-//! chitchat and an observer.
+//! Lock order: the table < the unreported changes. No other lock is taken under them.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::{Ipv6Addr, SocketAddr};
-use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
-use cellfs_gossip::state::KeyChange;
+use cellfs_gossip::state::{KeyChange, VersionedState};
+use cellfs_gossip::table::{DeltaEffect, MemberDelta, RecordIdentity, StateTable};
 use chitchat::{ChitchatHandle, ChitchatMessage};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, mpsc};
 
 use crate::peers::error::PeersError;
@@ -33,7 +31,7 @@ pub const STATE_KEYS_MAX: usize = 2048;
 pub(crate) const RESERVED_PREFIX: &str = "peers/";
 /// Addresses of the node, separated by commas.
 pub(crate) const KEY_ADDRS: &str = "peers/addr";
-/// The direct links of the node. Older releases lack the key.
+/// The direct links of the node.
 pub(crate) const KEY_LINKS: &str = "peers/links";
 /// Digest of the node's log.
 pub(crate) const KEY_LOG: &str = "peers/log";
@@ -48,97 +46,83 @@ pub(crate) const KEY_LEAVING: &str = "peers/leaving";
 /// Prefix of the keys listing the node's pending joiners.
 pub(crate) const KEY_PENDING: &str = "peers/pending/";
 
-/// The last known state of a remote node.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct RemoteGossipState {
-    pub(crate) generation: u64,
-    pub(crate) version: u64,
-    pub(crate) values: BTreeMap<String, String>,
+/// A member in the table.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct TableMember {
+    pub(crate) node: NodeId,
 }
 
-impl RemoteGossipState {
-    /// Takes a state if its generation and version are newer, and returns the changed keys.
-    pub(crate) fn advance<'a>(
-        &mut self,
-        generation: u64,
-        version: u64,
-        values: impl Iterator<Item = (&'a str, &'a str)>,
-    ) -> Vec<KeyChange> {
-        if version == 0 || (generation, version) <= (self.generation, self.version) {
-            return Vec::new();
-        }
-        self.generation = generation;
-        self.version = version;
-        let values: BTreeMap<&str, &str> = values.collect();
-        let mut changes = Vec::new();
-        for (&key, &value) in &values {
-            if self.values.get(key).is_none_or(|old| old != value) {
-                self.values.insert(key.to_owned(), value.to_owned());
-                changes.push((key.to_owned(), Some(value.to_owned())));
-            }
-        }
-        if self.values.len() > values.len() {
-            let gone = self
-                .values
-                .extract_if(.., |key, _| !values.contains_key(key.as_str()));
-            changes.extend(gone.map(|(key, _)| (key, None)));
-        }
-        changes
+impl RecordIdentity for TableMember {
+    fn key(&self) -> u64 {
+        // An id is a public key, so its bits are evenly spread.
+        u64::from_be_bytes(std::array::from_fn(|at| self.node.0[at]))
+    }
+
+    fn size(&self) -> usize {
+        // The serialized form is hexadecimal at most.
+        2 * self.node.0.len() + 1
     }
 }
 
-/// The local and remote gossip state.
-#[derive(Default)]
+/// The states of all members, and what the gossip tasks share.
 pub(crate) struct GossipState {
-    pub(crate) own: Mutex<BTreeMap<String, String>>,
-    pub(crate) seen: Mutex<BTreeMap<NodeId, RemoteGossipState>>,
-    pub(crate) alive: Mutex<BTreeSet<NodeId>>,
-    pub(crate) directory: Mutex<HashMap<SocketAddr, NodeId>>,
-    pub(crate) inbox: Mutex<Option<mpsc::Sender<(SocketAddr, ChitchatMessage)>>>,
+    me: NodeId,
+    pub(crate) table: Mutex<StateTable<TableMember>>,
+    /// The changes of other members for which no event was emitted yet, oldest first.
+    pub(super) unreported: Mutex<Vec<(NodeId, KeyChange)>>,
+    pub(super) alive: Mutex<BTreeSet<NodeId>>,
+    pub(super) inbox: Mutex<Option<mpsc::Sender<(SocketAddr, ChitchatMessage)>>>,
     pub(crate) handle: Mutex<Option<Arc<ChitchatHandle>>>,
-    /// How often chitchat has been started.
-    pub(crate) starts: AtomicU64,
     /// Wakes the observer after a local or remote change.
-    pub(crate) wake: Arc<Notify>,
+    pub(crate) wake: Notify,
     /// Set when a peer may have more changes than its last message could carry.
     pub(super) has_partial_delta: AtomicBool,
 }
 
-/// Returns the synthetic address identifying a node to chitchat.
-pub(super) fn synthetic_addr(node: NodeId) -> SocketAddr {
-    let hash = blake3::derive_key("cellfs 2026 gossip address", &node.0);
-    let mut ip = [0xfd; 16];
-    ip[1..].copy_from_slice(&hash[..15]);
-    SocketAddr::new(Ipv6Addr::from(ip).into(), 1)
-}
-
 /// Returns the wanted keys that are not reserved.
-fn public(
-    values: &BTreeMap<String, String>,
-    is_wanted: &dyn Fn(&str) -> bool,
-) -> BTreeMap<String, String> {
-    let values = values
+fn public(state: &VersionedState, is_wanted: &dyn Fn(&str) -> bool) -> BTreeMap<String, String> {
+    state
         .iter()
-        .filter(|(key, _)| is_wanted(key) && !key.starts_with(RESERVED_PREFIX));
-    values.map(|(k, v)| (k.clone(), v.clone())).collect()
+        .filter(|(key, _)| is_wanted(key) && !key.starts_with(RESERVED_PREFIX))
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .collect()
 }
 
 impl GossipState {
-    /// Replaces the set of known nodes with the nodes of the membership log.
-    pub(crate) fn set_known_nodes(&self, nodes: impl Iterator<Item = NodeId>) {
-        *lock(&self.directory) = nodes.map(|n| (synthetic_addr(n), n)).collect();
-        self.wake.notify_one();
+    pub(crate) fn new(me: NodeId, generation: u64) -> Self {
+        Self {
+            me,
+            table: Mutex::new(StateTable::new(TableMember { node: me }, generation)),
+            unreported: Mutex::default(),
+            alive: Mutex::default(),
+            inbox: Mutex::default(),
+            handle: Mutex::default(),
+            wake: Notify::new(),
+            has_partial_delta: AtomicBool::new(false),
+        }
     }
 
-    /// Sets or deletes a local key. The observer passes the change to chitchat.
-    pub(crate) fn set_own(&self, key: &str, value: Option<String>) {
-        let mut own = lock(&self.own);
-        let changed = match value {
-            Some(value) if own.get(key) == Some(&value) => false,
-            Some(value) => own.insert(key.to_owned(), value).is_none_or(|_| true),
-            None => own.remove(key).is_some(),
+    /// Applies news about `node`, and notes the changed keys. Returns whether the state has advanced.
+    pub(crate) fn apply(&self, node: NodeId, delta: &MemberDelta<TableMember>) -> bool {
+        let mut table = lock(&self.table);
+        let changes = match (table.apply(delta), table.get(TableMember { node }.key())) {
+            (DeltaEffect::Changed { keys, .. }, _) => keys,
+            (DeltaEffect::Added, Some(added)) => {
+                added.state.changes_from(&VersionedState::default())
+            }
+            _ => return false,
         };
-        if changed {
+        lock(&self.unreported).extend(changes.into_iter().map(|change| (node, change)));
+        true
+    }
+
+    /// Sets or deletes a local key. The observer passes the change on.
+    pub(crate) fn set_own(&self, key: &str, value: Option<String>) {
+        let mut table = lock(&self.table);
+        if table.own().state.get(key) != value.as_deref() {
+            let own_key = table.own_key();
+            table.update(own_key, |own| own.state.write(key, value.as_deref()));
             self.wake.notify_one();
         }
     }
@@ -151,9 +135,11 @@ impl GossipState {
         }
         let bytes = value.as_ref().map_or(0, String::len);
         PeersError::check_size("a value of the state", bytes, STATE_VALUE_BYTES_MAX)?;
-        let keys = lock(&self.own).len();
-        if value.is_some() && keys >= STATE_KEYS_MAX && !lock(&self.own).contains_key(key) {
-            return too_large("the state in keys", keys, STATE_KEYS_MAX);
+        if value.is_some() && self.own_value(key).is_none() {
+            let keys = lock(&self.table).own().state.iter().count();
+            if keys >= STATE_KEYS_MAX {
+                return too_large("the state in keys", keys, STATE_KEYS_MAX);
+            }
         }
         self.set_own(key, value);
         Ok(())
@@ -162,64 +148,48 @@ impl GossipState {
     /// Returns the wanted keys of the local and remote states, without reserved keys.
     pub(crate) fn states(
         &self,
-        me: NodeId,
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> BTreeMap<NodeId, BTreeMap<String, String>> {
-        let mut all: BTreeMap<_, _> = lock(&self.seen)
-            .iter()
-            .map(|(n, s)| (*n, public(&s.values, is_wanted)))
-            .collect();
-        all.insert(me, public(&lock(&self.own), is_wanted));
-        all
+        lock(&self.table)
+            .records()
+            .map(|(_, record)| (record.identity.node, public(&record.state, is_wanted)))
+            .collect()
     }
 
     /// Returns the state of one node, without reserved keys.
-    pub(crate) fn state_of(&self, node: NodeId, me: NodeId) -> BTreeMap<String, String> {
-        if node == me {
-            return public(&lock(&self.own), &|_| true);
-        }
-        let seen = lock(&self.seen);
-        seen.get(&node)
-            .map(|s| public(&s.values, &|_| true))
+    pub(crate) fn state_of(&self, node: NodeId) -> BTreeMap<String, String> {
+        lock(&self.table)
+            .get(TableMember { node }.key())
+            .map(|record| public(&record.state, &|_| true))
             .unwrap_or_default()
+    }
+
+    /// Returns a value from the local state.
+    pub(crate) fn own_value(&self, key: &str) -> Option<String> {
+        lock(&self.table).own().state.get(key).map(str::to_owned)
     }
 
     /// Returns a value from a remote node's state.
     pub(crate) fn value(&self, node: NodeId, key: &str) -> Option<String> {
-        lock(&self.seen).get(&node)?.values.get(key).cloned()
+        let table = lock(&self.table);
+        let record = table.get(TableMember { node }.key());
+        let remote = record.filter(|_| node != self.me)?;
+        remote.state.get(key).map(str::to_owned)
     }
 
-    /// Lists the values of all remote nodes whose keys start with `prefix`.
-    pub(crate) fn values_below(&self, prefix: &str) -> Vec<(NodeId, String)> {
+    /// Lists the values of all remote nodes whose keys start with `prefix`, in the order of the nodes.
+    pub(crate) fn values_below(&self, prefix: &str) -> Vec<PrefixedValue> {
         let mut found = Vec::new();
-        for (node, state) in &*lock(&self.seen) {
-            let from = (Bound::Included(prefix), Bound::Unbounded);
-            let below = state
-                .values
-                .range::<str, _>(from)
-                .take_while(|(key, _)| key.starts_with(prefix));
-            found.extend(below.map(|(_, value)| (*node, value.clone())));
+        for (_, record) in lock(&self.table).records() {
+            let node = record.identity.node;
+            let below = record.state.below(prefix).filter(|_| node != self.me);
+            found.extend(below.map(|(key, value)| PrefixedValue {
+                node,
+                key_suffix: key[prefix.len()..].to_owned(),
+                value: value.to_owned(),
+            }));
         }
         found
-    }
-
-    /// Returns the values of the live remote nodes' keys starting with `prefix`.
-    pub(crate) fn with_prefix(&self, prefix: &str) -> Vec<PrefixedValue> {
-        let seen = lock(&self.seen);
-        let alive = lock(&self.alive);
-        let values = seen
-            .iter()
-            .filter(|(n, _)| alive.contains(n))
-            .flat_map(|(n, s)| s.values.iter().map(|(k, v)| (*n, k, v)));
-        values
-            .filter_map(|(node, key, value)| {
-                Some(PrefixedValue {
-                    node,
-                    key_suffix: key.strip_prefix(prefix)?.to_owned(),
-                    value: value.clone(),
-                })
-            })
-            .collect()
     }
 
     /// Returns whether the node is alive, according to a link or to gossip.

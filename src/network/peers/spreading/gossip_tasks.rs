@@ -2,10 +2,13 @@
 //! changes.
 //!
 //! chitchat's own timer cannot change its interval, so that timer is slow and serves only garbage
-//! collection. [`observe`] starts the rounds at the pace that [`GossipPace`] chooses.
+//! collection. [`observe`] starts the rounds at the pace that [`GossipPace`] chooses, gives chitchat the node's own
+//! state, and takes what chitchat has heard into the table. The versions are those of the table throughout.
+//!
+//! The transport's `send` only queues on a link, and `recv` never fails.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::collections::{BTreeSet, HashMap};
+use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -15,19 +18,18 @@ use bytes::Bytes;
 use cellfs_base::id::NodeId;
 use cellfs_base::jobs;
 use cellfs_base::sync::lock;
-use cellfs_gossip::state::VersionedState;
+use cellfs_gossip::state::KeyChange;
+use cellfs_gossip::table::{MemberDelta, RecordIdentity};
 use chitchat::transport::{Socket, Transport};
 use chitchat::{
-    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable,
-    FailureDetectorConfig, NodeState, Serializable, spawn_chitchat,
+    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, DeletionStatus,
+    Deserializable, FailureDetectorConfig, NodeState, Serializable, VersionedValue, spawn_chitchat,
 };
-use data_encoding::BASE64URL_NOPAD;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, sleep_until};
 
-use super::gossip::{
-    KEY_ADDRS, KEY_LEAVING, KEY_LINKS, KEY_PENDING, RESERVED_PREFIX, synthetic_addr,
-};
+use super::gossip::{KEY_ADDRS, KEY_LEAVING, KEY_LINKS, KEY_PENDING, RESERVED_PREFIX, TableMember};
+use super::gossip_intake::{drop_outdated_states, take_delta};
 use super::gossip_pace::{GossipPace, HeartbeatCount, HeartbeatLog, PUSH_PEERS};
 use super::large_cell;
 use crate::peers::core::PeerContext;
@@ -44,10 +46,10 @@ const GRACE: Duration = Duration::from_secs(15 * 60);
 /// A longer delta may have reached the limit of a message, and left changes for another round.
 const PARTIAL_DELTA_BYTES: usize = 8 << 10;
 
-/// Returns a node's name for chitchat. Kept short, because every message's digest lists every name.
-fn short_name(node: NodeId) -> String {
-    let hash = blake3::derive_key("cellfs 2026 gossip name", &node.0);
-    BASE64URL_NOPAD.encode(&hash)[..12].to_owned()
+/// Returns the address by which chitchat knows a node. It follows from the id, so a node that moves stays the same member.
+fn synthetic_addr(node: NodeId) -> SocketAddr {
+    let ip = Ipv6Addr::from_octets(std::array::from_fn(|at| node.0[at]));
+    SocketAddr::new(ip.into(), 1)
 }
 
 /// Passes a message from a link to chitchat.
@@ -93,13 +95,11 @@ impl Socket for GossipSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         if let Some(core) = self.core.upgrade() {
             // chitchat's own timer must not fill its table with all members of a large cell.
-            if matches!(message, ChitchatMessage::Syn { .. })
-                && large_cell::uses_partial_digests(&core)
-            {
+            if matches!(message, ChitchatMessage::Syn { .. }) && core.demand.is_large() {
                 return Ok(());
             }
-            let node = lock(&core.gossip.directory).get(&to).copied();
-            if let Some(link) = node.and_then(|n| core.link(n)) {
+            let links = core.links();
+            if let Some(link) = links.iter().find(|link| synthetic_addr(link.node) == to) {
                 link.send_gossip(Bytes::from(message.serialize_to_vec()));
             }
         }
@@ -136,18 +136,10 @@ impl Socket for GossipSocket {
 
 /// Runs chitchat until shutdown.
 pub(crate) async fn run_chitchat(core: Arc<PeerContext>) {
-    // A new loop counts its versions from zero, so peers must see it as a new incarnation.
-    let generation = core.generation + core.gossip.starts.fetch_add(1, Ordering::Relaxed);
-    let handle = Arc::new(start(&core, generation).await);
+    let handle = Arc::new(start(&core).await);
+    pass_own_state(&core, &mut *handle.chitchat().lock().await);
     *lock(&core.gossip.handle) = Some(Arc::clone(&handle));
-    start_rounds(
-        &core,
-        if core.demand.is_large() {
-            1
-        } else {
-            usize::MAX
-        },
-    );
+    start_rounds(&core, usize::MAX);
     core.gossip.wake.notify_one();
     jobs::note_run();
     let end = tokio::select! {
@@ -156,14 +148,19 @@ pub(crate) async fn run_chitchat(core: Arc<PeerContext>) {
     };
     handle.abort();
     *lock(&core.gossip.handle) = None;
+    // A new loop counts its heartbeats from zero, so peers must see it as a new generation.
+    let own_key = TableMember { node: core.me }.key();
+    lock(&core.gossip.table).update(own_key, |own| own.generation += 1);
     // chitchat's task ends only by a panic. Passing that on makes the supervisor report and restart it.
     assert!(core.is_stopped(), "chitchat has ended: {end:?}");
 }
 
-async fn start(core: &Arc<PeerContext>, generation: u64) -> ChitchatHandle {
+async fn start(core: &Arc<PeerContext>) -> ChitchatHandle {
+    let generation = lock(&core.gossip.table).own().generation;
     let addr = synthetic_addr(core.me);
     let config = ChitchatConfig {
-        chitchat_id: ChitchatId::new(short_name(core.me), generation, addr),
+        // The address names the node, and every message would repeat a name for each member.
+        chitchat_id: ChitchatId::new(String::new(), generation, addr),
         cluster_id: core.cell.short(),
         gossip_interval: COLLECT_INTERVAL,
         listen_addr: addr,
@@ -180,8 +177,7 @@ async fn start(core: &Arc<PeerContext>, generation: u64) -> ChitchatHandle {
         catchup_callback: None,
         extra_liveness_predicate: None,
     };
-    let own: Vec<_> = lock(&core.gossip.own).clone().into_iter().collect();
-    spawn_chitchat(config, own, &ChitchatTransport(Arc::downgrade(core)))
+    spawn_chitchat(config, Vec::new(), &ChitchatTransport(Arc::downgrade(core)))
         .await
         .expect("only the transport could fail, and it opens no socket")
 }
@@ -198,13 +194,9 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
             _ = changes.changed() => pace.note_change(Instant::now()),
             () = sleep_until(pace.next_round().into()) => {
                 let links = core.links().len();
-                // A large cell has no heartbeats to carry, and each of its rounds carries much.
-                let (alive, most) = if core.demand.is_large() {
-                    (links, 1)
-                } else {
-                    (lock(&gossip.alive).len(), usize::MAX)
-                };
-                start_rounds(&core, pace.take_round(Instant::now(), links, alive).min(most));
+                // A large cell has no heartbeats to carry.
+                let alive = if core.demand.is_large() { links } else { lock(&gossip.alive).len() };
+                start_rounds(&core, pace.take_round(Instant::now(), links, alive));
             }
             () = core.stopped() => return,
         }
@@ -217,22 +209,18 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
         };
         let chitchat = handle.chitchat();
         let mut chitchat = chitchat.lock().await;
-        let pushed = sync_own_state(&core, &mut chitchat);
-        let changed = read_changes(&core, &chitchat);
-        let mut alive = live_members(&core, &chitchat, &mut heartbeats);
+        let pushed = pass_own_state(&core, &mut chitchat);
+        drop_outdated_states(&core);
+        take_heard_states(&core, &chitchat, &mut heartbeats);
         drop(chitchat);
+
+        let changed = std::mem::take(&mut *lock(&gossip.unreported));
+        let others = core.with_log(|log| log.members().count().saturating_sub(1));
+        let mut alive = live_members(&core, &mut heartbeats, others);
         alive.append(&mut core.demand.list_available());
         if pushed {
-            start_rounds(
-                &core,
-                if core.demand.is_large() {
-                    1
-                } else {
-                    PUSH_PEERS
-                },
-            );
+            start_rounds(&core, PUSH_PEERS);
         }
-        let others = core.with_log(|log| log.members().count().saturating_sub(1));
         pace.note_links(core.links().len(), others, Instant::now());
         if alive != *lock(&gossip.alive) || gossip.has_partial_delta.swap(false, Ordering::Relaxed)
         {
@@ -246,8 +234,13 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
     }
 }
 
-/// Starts a round with each of `count` random linked peers.
+/// Starts a round with each of `count` random linked peers. A large cell takes one at most, because its rounds carry much.
 fn start_rounds(core: &PeerContext, count: usize) {
+    let count = if core.demand.is_large() {
+        count.min(1)
+    } else {
+        count
+    };
     let mut peers = core.links();
     let chosen = std::iter::from_fn(|| take_random(&mut peers)).take(count);
     start_rounds_with(core, &chosen.collect::<Vec<_>>());
@@ -256,14 +249,14 @@ fn start_rounds(core: &PeerContext, count: usize) {
 /// Starts a round with a newly connected peer.
 pub(crate) fn greet(core: &PeerContext, link: &Arc<PeerLink>) {
     // Rounds that run side by side would each carry all states of a large cell.
-    if !large_cell::uses_partial_digests(core) || core.links().len() == 1 {
+    if !core.demand.is_large() || core.links().len() == 1 {
         start_rounds_with(core, std::slice::from_ref(link));
     }
     core.gossip.wake.notify_one();
 }
 
 fn start_rounds_with(core: &PeerContext, links: &[Arc<PeerLink>]) {
-    if large_cell::uses_partial_digests(core) {
+    if core.demand.is_large() {
         for link in links {
             large_cell::start_round(core, link);
         }
@@ -274,147 +267,80 @@ fn start_rounds_with(core: &PeerContext, links: &[Arc<PeerLink>]) {
     }
 }
 
-/// Copies the local state into chitchat. Returns whether anything changed.
-fn sync_own_state(core: &PeerContext, chitchat: &mut Chitchat) -> bool {
-    let own = lock(&core.gossip.own).clone();
-    let state = chitchat.self_node_state();
-    let before = state.max_version();
-    let gone: Vec<String> = state
-        .key_values()
-        .filter(|(k, _)| !own.contains_key(*k))
-        .map(|(k, _)| k.to_owned())
-        .collect();
-    for key in gone {
-        state.delete(&key);
+/// Gives chitchat the local state with its versions. Returns whether chitchat lacked any of it.
+fn pass_own_state(core: &PeerContext, chitchat: &mut Chitchat) -> bool {
+    let table = lock(&core.gossip.table);
+    let own = &table.own().state;
+    let passed = chitchat.self_node_state();
+    if passed.max_version() == own.version() {
+        return false;
     }
-    for (key, value) in own {
-        state.set(key, value);
-    }
-    mirror_own_state(core, state);
-    state.max_version() != before
-}
 
-/// Copies chitchat's versions of the local state into the table of partial digests. With equal
-/// versions, a peer can compare what it hears through either.
-fn mirror_own_state(core: &PeerContext, state: &NodeState) {
-    let mut table = lock(&core.state_table);
-    let key = table.own_key();
-    let generation = state.chitchat_id().generation_id;
-    table.update(key, |own| {
-        if own.generation != generation {
-            own.generation = generation;
-            own.state = VersionedState::default();
-        }
-        let entries = state.key_values_including_deleted();
-        let mut newer: Vec<_> = entries
-            .filter(|(_, v)| v.version > own.state.version())
-            .collect();
-        newer.sort_by_key(|(_, entry)| entry.version);
-        for (key, entry) in newer {
-            let value = (!entry.is_deleted()).then_some(entry.value.as_str());
-            own.state.write_at(key, value, entry.version);
-        }
+    let id = passed.chitchat_id().clone();
+    // Both the table and chitchat forget old deletions.
+    let floor = passed.last_gc_version().max(own.floor());
+    let writes = own.writes().map(|(key, value, version)| {
+        let status = match value {
+            Some(_) => DeletionStatus::Set,
+            None => DeletionStatus::Deleted(tokio::time::Instant::now()),
+        };
+        let value = value.unwrap_or_default().to_owned();
+        (
+            key.to_owned(),
+            VersionedValue {
+                value,
+                version,
+                status,
+            },
+        )
     });
+    chitchat.reset_node_state_if_update(&id, writes, own.version(), floor);
+    true
 }
 
-/// A changed key of a node's gossiped state.
-struct GossipChange {
-    node: NodeId,
-    key: String,
-    /// The new value, or `None` if the key was deleted.
-    value: Option<String>,
-}
-
-/// Updates `seen` from chitchat and from the table of partial digests, and returns the changes.
-fn read_changes(core: &PeerContext, chitchat: &Chitchat) -> Vec<GossipChange> {
-    // A link proves which run of a node is the current one. A run that a restored backup has undone
-    // can have a much higher generation. Restarts of the gossip loop add only a few.
-    const LOOP_RESTARTS_MAX: u64 = 16;
-    let boots: BTreeMap<NodeId, u64> = core
-        .links()
-        .iter()
-        .map(|link| (link.node, link.boot))
-        .collect();
-    let is_undone = |node: &NodeId, generation: u64| {
-        boots
-            .get(node)
-            .is_some_and(|boot| generation.saturating_sub(*boot) > LOOP_RESTARTS_MAX)
-    };
-    let directory = lock(&core.gossip.directory).clone();
-    let mut table = lock(&core.state_table);
-    let former = table.records().filter(|(_, r)| {
-        !core.is_member(r.identity.node) || is_undone(&r.identity.node, r.generation)
+/// Takes the heartbeats and the newer states that chitchat has heard of the other members.
+fn take_heard_states(core: &PeerContext, chitchat: &Chitchat, heartbeats: &mut HeartbeatLog) {
+    let others: HashMap<SocketAddr, NodeId> = core.with_log(|log| {
+        let others = log.members().filter(|node| *node != core.me);
+        others.map(|node| (synthetic_addr(node), node)).collect()
     });
-    for key in former.map(|(key, _)| key).collect::<Vec<_>>() {
-        table.remove(key);
-    }
-
-    let mut seen = lock(&core.gossip.seen);
-    seen.retain(|n, _| core.is_member(*n));
-    for (node, state) in seen.iter_mut() {
-        if is_undone(node, state.generation) {
-            state.generation = 0;
-            state.version = 0;
-        }
-    }
-
-    let mut changes = Vec::new();
     for (id, state) in chitchat.node_states() {
-        if let Some(&node) = directory.get(&id.gossip_advertise_addr)
-            && node != core.me
-            && core.is_member(node)
-            && !is_undone(&node, id.generation_id)
-        {
-            let known = seen.entry(node).or_default();
-            let keys = known.advance(id.generation_id, state.max_version(), state.key_values());
-            changes.extend(
-                keys.into_iter()
-                    .map(|(key, value)| GossipChange { node, key, value }),
-            );
-        }
-    }
-    for (_, record) in table.records().filter(|(_, r)| r.identity.node != core.me) {
-        let node = record.identity.node;
-        let known = seen.entry(node).or_default();
-        let keys = known.advance(
-            record.generation,
-            record.state.version(),
-            record.state.iter(),
-        );
-        changes.extend(
-            keys.into_iter()
-                .map(|(key, value)| GossipChange { node, key, value }),
-        );
-    }
-    changes
-}
-
-/// Returns the members alive according to a link or to gossip.
-fn live_members(
-    core: &PeerContext,
-    chitchat: &Chitchat,
-    heartbeats: &mut HeartbeatLog,
-) -> BTreeSet<NodeId> {
-    let directory = lock(&core.gossip.directory).clone();
-    let seen = lock(&core.gossip.seen);
-    let leaving = |n: &NodeId| {
-        seen.get(n)
-            .is_some_and(|state| state.values.contains_key(KEY_LEAVING))
-    };
-    let now = Instant::now();
-    for (id, state) in chitchat.node_states() {
-        if let Some(node) = directory.get(&id.gossip_advertise_addr) {
+        if let Some(&node) = others.get(&id.gossip_advertise_addr) {
             let count = HeartbeatCount {
                 generation: id.generation_id,
                 counter: state.heartbeat().into(),
             };
-            heartbeats.record(*node, count, now);
+            heartbeats.record(node, count, Instant::now());
+            take_heard_state(core, TableMember { node }, state);
         }
     }
+}
 
+fn take_heard_state(core: &PeerContext, member: TableMember, state: &NodeState) {
+    let generation = state.chitchat_id().generation_id;
+    let version = state.max_version();
+    let known = lock(&core.gossip.table)
+        .get(member.key())
+        .map(|record| (record.generation, record.state.version()));
+    // At version 0, chitchat knows only a heartbeat.
+    if version > 0 && known < Some((generation, version)) {
+        let live = state
+            .key_values_including_deleted()
+            .filter(|(_, write)| !write.is_deleted())
+            .map(|(key, write)| (key, write.value.as_str(), write.version));
+        take_delta(core, &MemberDelta::whole(member, generation, version, live));
+    }
+}
+
+/// Returns the members alive according to a link or to gossip. `others` is the number of other members.
+fn live_members(
+    core: &PeerContext,
+    heartbeats: &mut HeartbeatLog,
+    others: usize,
+) -> BTreeSet<NodeId> {
     let heard = heartbeats
-        .recent(now, core.config.gossip_interval, seen.len())
-        .filter(|node| !leaving(node));
+        .recent(Instant::now(), core.config.gossip_interval, others)
+        .filter(|node| core.gossip.value(*node, KEY_LEAVING).is_none());
     let links = core.links();
     let linked = links.iter().map(|link| link.node);
     let alive: BTreeSet<NodeId> = heard
@@ -425,8 +351,8 @@ fn live_members(
     alive
 }
 
-fn emit_changes(core: &PeerContext, changes: Vec<GossipChange>) {
-    for GossipChange { node, key, value } in changes {
+fn emit_changes(core: &PeerContext, changes: Vec<(NodeId, KeyChange)>) {
+    for (node, (key, value)) in changes {
         if key == KEY_ADDRS {
             let listed = value.iter().flat_map(|value| value.split(','));
             let said: Vec<SocketAddr> = listed.filter_map(|addr| addr.parse().ok()).collect();

@@ -1,6 +1,9 @@
 //! Tests for gossiped state: limits, gossip restarts and liveness.
 
+use cellfs_gossip::table::{MemberDelta, RecordIdentity};
+
 use super::*;
+use crate::peers::spreading::gossip::TableMember;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn state_is_bounded_with_a_typed_error() {
@@ -41,6 +44,56 @@ async fn state_is_bounded_with_a_typed_error() {
             .flatten()
             .all(|(k, _)| !k.starts_with("peers/"))
     );
+}
+
+/// Returns the live keys that `holder` knows of `owner`, with their versions.
+fn list_versions(holder: &PeerTestNode, owner: &PeerTestNode) -> Vec<(String, u64)> {
+    let table = lock(&holder.peers.core.gossip.table);
+    let record = table.get(TableMember { node: owner.id() }.key());
+    let writes = record.into_iter().flat_map(|record| record.state.writes());
+    writes
+        .filter(|(_, value, _)| value.is_some())
+        .map(|(key, _, version)| (key.to_owned(), version))
+        .collect()
+}
+
+/// A cell that becomes large passes states on by their versions. One thread lets chitchat see only the last write.
+#[tokio::test]
+async fn chitchat_carries_the_versions_of_the_table_and_forgotten_deletions() {
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
+    let is_equal = || list_versions(&b, &a) == list_versions(&a, &a);
+    for n in 0..100 {
+        a.peers.set_state(&format!("k{n}"), "first").unwrap();
+    }
+    until("all keys", is_equal).await;
+
+    a.peers.set_state("k0", "second").unwrap();
+    a.peers.set_state("k0", "first").unwrap();
+    until("the version of a value that has come back", is_equal).await;
+
+    // The table remembers only 32 deletions.
+    for n in 1..100 {
+        a.peers.delete_state(&format!("k{n}")).unwrap();
+    }
+    let is_deletion = |event: &PeerEvent| matches!(event, PeerEvent::State { value: None, .. });
+    until("all deletions", || is_equal() && b.saw(is_deletion) == 99).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_replaces_the_state_of_a_run_that_a_backup_has_undone() {
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
+    b.peers.set_state("k", "restored").unwrap();
+    let has_restored_value = || a.value(&b, "k").as_deref() == Some("restored");
+    until("state", || a.has_link(&b) && has_restored_value()).await;
+
+    let member = TableMember { node: b.id() };
+    let generation = b.peers.core.generation + 1000;
+    let undone = MemberDelta::whole(member, generation, 1, [("k", "undone", 1)].into_iter());
+    assert!(a.peers.core.gossip.apply(b.id(), &undone));
+    a.peers.core.gossip.wake.notify_one();
+    until("the current state", has_restored_value).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
