@@ -37,7 +37,7 @@ jobs:
           apt-get update -q
           apt-get install -q -y --no-install-recommends bzip2 ca-certificates git
 
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
 
@@ -45,7 +45,7 @@ jobs:
         run: git config --global safe.directory "$GITHUB_WORKSPACE"
 
       # Gitea, Kubo and actionlint come from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
 
