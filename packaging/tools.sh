@@ -172,8 +172,8 @@ install_tool() {
     fsx) install_crate fsx@0.3.2 ;;
     cargo-fuzz) install_crate cargo-fuzz@0.13.2 ;;
     # The builds of conda-forge save minutes of compiling.
-    cargo-nextest) { has micromamba && install_from_conda "$1" "$1"; } || install_crate cargo-nextest@0.9.143 ;;
-    cargo-deny) { has micromamba && install_from_conda "$1" "$1"; } || install_crate cargo-deny@0.20.2 ;;
+    cargo-nextest) { has micromamba && install_from_conda "$1" "$1"; } || install_crate cargo-nextest@0.9.155 ;;
+    cargo-deny) { has micromamba && install_from_conda "$1" "$1"; } || install_crate cargo-deny@0.22.3 ;;
     cellfs-playwright)
         install_from_npm --omit=dev
         link_tool "$test_tools/web/node_modules/.bin/playwright-core" cellfs-playwright
@@ -184,9 +184,9 @@ install_tool() {
         link_tool "$test_tools/web/node_modules/.bin/biome" cellfs-biome
         ;;
     # The generator formats its code with ruff.
-    openapi-python-client) install_from_pypi "$1" openapi-python-client==0.29.1 requests==2.34.2 ruff==0.17.8 ;;
+    openapi-python-client) install_from_pypi "$1" openapi-python-client==0.29.1 requests==2.34.2 ruff==0.17.9 ;;
     duckdb) install_from_pypi duckdb duckdb-cli==2.0.1 ;;
-    ruff) install_from_pypi ruff ruff==0.17.8 ;;
+    ruff) install_from_pypi ruff ruff==0.17.9 ;;
     mypy) install_from_pypi mypy mypy==2.5.0 ;;
     esac
 }
