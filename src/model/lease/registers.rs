@@ -4,6 +4,7 @@
 //! entry that granted the lease, so no number is granted twice.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
 
 use cellfs_base::id::{LeaseId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -91,6 +92,13 @@ pub enum LeaseCommand {
     LockPath(LeaseId, PathLock),
     /// Releases the git-lfs lock with an id.
     UnlockPath(LeaseId, u64),
+}
+
+/// openraft shows commands in its log events.
+impl fmt::Display for LeaseCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
 }
 
 /// The result of a [`LeaseCommand`].

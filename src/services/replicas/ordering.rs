@@ -45,6 +45,7 @@ mod log_file;
 mod proposer;
 pub mod reports;
 mod setup;
+mod snapshot_parts;
 mod storage;
 mod voter;
 mod voters;

@@ -19,6 +19,7 @@ use gix_pack::data::entry::Header;
 
 use super::links::parse_tree;
 use super::objects::ObjectKind;
+use super::repack::list_by_offset;
 use super::repair::read_object;
 
 /// git hashes only so many bytes at the end of a path.
@@ -53,11 +54,9 @@ pub(super) fn write_object_list(
     let mut ids = Vec::new();
     let mut parents = Parents::new();
     for index in &indexes {
-        let mut entries = Vec::from_iter(open_bundle(index)?.index.iter());
-        entries.sort_unstable_by_key(|entry| entry.pack_offset);
-        for entry in entries {
-            if parents.insert(entry.oid, None).is_none() {
-                ids.push(entry.oid);
+        for (_, id) in list_by_offset(&open_bundle(index)?.index)? {
+            if parents.insert(id, None).is_none() {
+                ids.push(id);
             }
         }
     }
@@ -140,6 +139,7 @@ fn open_bundle(index: &Path) -> io::Result<Bundle> {
 fn find_parents(bundle: &Bundle, parents: &mut Parents) -> io::Result<()> {
     let mut cache = MemoryCappedHashmap::new(CACHED_BYTES_MAX);
     for entry in bundle.index.iter() {
+        let entry = entry.map_err(io::Error::other)?;
         let stored = bundle.pack.entry(entry.pack_offset);
         let header = stored.map_err(io::Error::other)?.header;
         if matches!(header, Header::Blob | Header::Commit | Header::Tag) {

@@ -144,7 +144,7 @@ impl OpenedIndex {
     /// Returns where the entry at `offset` ends: at the next entry, or at the checksum of the pack.
     fn find_end(&mut self, pack: &File, offset: u64) -> Option<u64> {
         if self.offsets.is_empty() {
-            self.offsets = self.index.sorted_offsets();
+            self.offsets = self.index.sorted_offsets().ok()?;
         }
         let next = self.offsets.partition_point(|other| *other <= offset);
         let before_checksum = || {
@@ -155,7 +155,7 @@ impl OpenedIndex {
     }
 
     fn read_stream(&mut self, pack: &File, row: u32) -> Option<PackedStream> {
-        let offset = self.index.pack_offset_at_index(row);
+        let offset = self.index.pack_offset_at_index(row).ok()?;
         let entry_len = usize::try_from(self.find_end(pack, offset)?.checked_sub(offset)?).ok()?;
         if entry_len > stream_len_max(PACKED_OBJECT_BYTES_MAX) {
             return None;

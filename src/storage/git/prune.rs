@@ -18,7 +18,9 @@ use cellfs_base::io_error::ignore_not_found;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::gc::{install_packs, pack_objects};
-use super::repack::{git, list_indexes, open_index, run_at_low_priority, stdout_or_error};
+use super::repack::{
+    git, list_ids, list_indexes, open_index, run_at_low_priority, stdout_or_error,
+};
 use super::repair::is_intact_index;
 use super::repo::{BareRepo, PrunePermit};
 
@@ -117,8 +119,8 @@ impl KeptPacks {
                 continue;
             }
             let index = open_index(&path)?;
-            if index.iter().all(|entry| is_kept.contains_key(&entry.oid)) {
-                is_kept.extend(index.iter().map(|entry| (entry.oid, true)));
+            if list_ids(&index).all(|id| is_kept.contains_key(&id)) {
+                is_kept.extend(list_ids(&index).map(|id| (id, true)));
                 self.0.insert(path);
             }
         }

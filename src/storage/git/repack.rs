@@ -199,7 +199,7 @@ fn merge_small_packs(repo: &BareRepo) -> io::Result<()> {
 
     let mut ids = BTreeSet::new();
     for index in &small {
-        ids.extend(open_index(index)?.iter().map(|entry| entry.oid));
+        ids.extend(list_ids(&open_index(index)?));
     }
     let count = u32::try_from(ids.len()).map_err(io::Error::other)?;
     let mut writer = PackWriter::create(&repo.incoming_dir(), count)?;
@@ -410,10 +410,7 @@ pub fn find_longer_in_packs(dir: &Path, len_max: u64) -> io::Result<Option<(Oid,
         return Ok(None);
     }
     for path in list_indexes_in(dir)? {
-        let index = open_index(&path)?;
-        let mut entries = Vec::from_iter(index.iter().map(|entry| (entry.pack_offset, entry.oid)));
-        entries.sort_unstable();
-
+        let entries = list_by_offset(&open_index(&path)?)?;
         let mut pack =
             io::BufReader::with_capacity(1 << 10, fs::File::open(path.with_extension("pack"))?);
         for (at, id) in entries {
@@ -441,9 +438,24 @@ pub(super) fn open_index(path: &Path) -> io::Result<GitPackIndex> {
     GitPackIndex::at(path, gix_hash::Kind::Sha1).map_err(io::Error::other)
 }
 
+/// Returns the ids in an index, in their order.
+pub(super) fn list_ids(index: &GitPackIndex) -> impl Iterator<Item = Oid> {
+    (0..index.num_objects()).map(|row| index.oid_at_index(row).to_owned())
+}
+
+/// Returns the offset and the id of each object, in the order of the pack.
+pub(super) fn list_by_offset(index: &GitPackIndex) -> io::Result<Vec<(u64, Oid)>> {
+    let mut entries = index
+        .iter()
+        .map(|entry| entry.map(|entry| (entry.pack_offset, entry.oid)))
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(io::Error::other)?;
+    entries.sort_unstable();
+    Ok(entries)
+}
+
 fn is_within(old: &GitPackIndex, new: &[GitPackIndex]) -> bool {
-    old.iter()
-        .all(|e| new.iter().any(|n| n.lookup(e.oid).is_some()))
+    list_ids(old).all(|id| new.iter().any(|n| n.lookup(id).is_some()))
 }
 
 #[cfg(test)]
@@ -481,7 +493,7 @@ mod tests {
         };
         let bundle = gix_pack::Bundle::at(index, gix_hash::Kind::Sha1).unwrap();
         let mut deltas = Vec::new();
-        for entry in bundle.index.iter() {
+        for entry in bundle.index.iter().map(Result::unwrap) {
             if bundle
                 .pack
                 .entry(entry.pack_offset)

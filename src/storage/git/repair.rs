@@ -21,7 +21,7 @@ use gix_pack::cache::{DecodeEntry, Never};
 
 use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
 use super::pack::PackWriter;
-use super::repack::{git, list_indexes, open_index, remove, run};
+use super::repack::{git, list_by_offset, list_indexes, open_index, remove, run};
 use super::repo::BareRepo;
 
 /// The bytes hashed between two calls of a check's `pause`.
@@ -382,11 +382,7 @@ pub fn repair_pack_without(
     } else {
         open_index(&build_index(repo.path(), &pack_path, scratch.path())?)?
     };
-    let mut entries: Vec<_> = index
-        .iter()
-        .map(|entry| (entry.pack_offset, entry.oid))
-        .collect();
-    entries.sort_unstable();
+    let mut entries = list_by_offset(&index)?;
     // The pack is mapped into memory, where a bad sector would kill the process.
     let is_readable = has_checksum(&pack_path, &mut |_| ()).is_ok();
     let pack = is_readable.then(|| gix_pack::data::File::at(&pack_path, Sha1));
@@ -490,6 +486,25 @@ mod tests {
         repo.flush(vec![(id, blob)]).unwrap();
         let index = list_packs(&repo).unwrap().remove(0);
         (repo, id, index)
+    }
+
+    #[test]
+    fn an_unreadable_index_fails_no_lookup_of_another_object() {
+        let dir = tempfile::tempdir().unwrap();
+        let (repo, id, index) = create_with_blob(dir.path());
+        let other = index.with_file_name("pack-0.idx");
+        std::fs::copy(index.with_extension("pack"), other.with_extension("pack")).unwrap();
+        std::fs::write(&other, b"no index").unwrap();
+        repo.refresh();
+        repo.forget_cached_objects();
+
+        let absent = id_of(ObjectKind::Blob, b"absent");
+        assert!(repo.find_without_repair(&absent).unwrap().is_none());
+        assert!(matches!(repo.size(&absent), Err(ObjectError::Missing(_))));
+        assert!(repo.find_without_repair(&id).unwrap().is_some());
+        repo.put(ObjectKind::Blob, b"absent".to_vec()).unwrap();
+        repo.refresh();
+        assert_eq!(repo.size(&absent).unwrap(), 6);
     }
 
     #[test]

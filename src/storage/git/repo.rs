@@ -14,7 +14,7 @@ use cellfs_base::durable;
 use cellfs_base::id::Oid;
 use cellfs_base::memory_budget::delta_base_bytes;
 use cellfs_base::sync::{lock, read_lock, write_lock};
-use gix_odb::store::init::{Options, Slots};
+use gix_odb::store::init::Options;
 use gix_pack::Find;
 use gix_pack::cache::lru::MemoryCappedHashmap;
 
@@ -38,8 +38,6 @@ pub use removal::StoredHistory;
 
 type OdbHandle = gix_odb::Cache<gix_odb::store::Handle<Arc<gix_odb::Store>>>;
 
-/// Maximum number of open packs. gix fixes the limit when opening the store.
-const PACKS_MAX: u16 = 8192;
 /// Limits on unscanned packs and objects. Reaching either limit triggers a rescan.
 const UNSCANNED_PACKS_MAX: usize = 64;
 const UNSCANNED_OBJECTS_MAX: usize = 100_000;
@@ -149,15 +147,11 @@ impl BareRepo {
     }
 
     fn load(path: &Path, salvager: Option<ObjectSalvager>) -> io::Result<Self> {
-        let options = Options {
-            slots: Slots::Given(PACKS_MAX),
-            ..Options::default()
-        };
         let store = gix_odb::Store::at_opts(
             path.join("objects"),
             gix_hash::Kind::Sha1,
             &mut std::iter::empty(),
-            options,
+            Options::default(),
         )?;
         Ok(Self {
             path: path.to_owned(),
@@ -233,6 +227,8 @@ impl BareRepo {
         let h = self.store.to_cache_arc();
         let miss = Oid::from([0x5a; 20]);
         let mut unscanned = write_lock(&self.unscanned);
+        // Otherwise gix could take a scan that is already running for this one.
+        self.store.mark_disk_state_stale();
         let _known = h.contains(&miss);
         let old = {
             let mut idle = lock(&self.idle);
@@ -407,11 +403,7 @@ impl BareRepo {
             return Ok(header.size);
         }
 
-        let found = self.search_packs(|h| {
-            let header = gix_odb::Header::try_header(h, id);
-            header.map_err(|e| ObjectError::store("reading a header", e))
-        })?;
-        match found {
+        match self.find_packed_header(id)? {
             Some(header) => Ok(header.size()),
             None => self.check_missing(id).and(Err(ObjectError::Missing(*id))),
         }
@@ -504,9 +496,7 @@ impl BareRepo {
 
     /// Returns whether an object is a blob, if possible without reading the object.
     pub fn is_blob(&self, id: &Oid) -> Result<bool, ObjectError> {
-        let header =
-            self.search_packs(|h| Ok(gix_odb::Header::try_header(h, id).ok().flatten()))?;
-        Ok(match header {
+        Ok(match self.find_packed_header(id).ok().flatten() {
             Some(header) => header.kind() == ObjectKind::Blob,
             None => self.get(id, ObjectKind::Blob).is_ok(),
         })
@@ -539,6 +529,13 @@ impl BareRepo {
         Ok(Some(object))
     }
 
+    fn find_packed_header(&self, id: &Oid) -> Result<Option<gix_odb::find::Header>, ObjectError> {
+        self.search_packs(|h| match gix_odb::Header::try_header(h, id) {
+            Err(_) if !is_indexed(h, id) => Ok(None),
+            header => header.map_err(|e| ObjectError::store("reading a header", e)),
+        })
+    }
+
     fn read_packed(&self, id: &Oid) -> Result<Option<(ObjectKind, Vec<u8>)>, ObjectError> {
         const AT: &str = "reading an object";
         self.read_count.fetch_add(1, Ordering::Relaxed);
@@ -549,13 +546,22 @@ impl BareRepo {
         let mut data = Vec::new();
         let kind = self.search_packs(|h| {
             data.clear();
-            let found = Find::try_find(h, id, &mut data).map_err(|e| ObjectError::store(AT, e))?;
-            Ok(found.map(|(object, _)| object.kind))
+            match Find::try_find(h, id, &mut data) {
+                Ok(found) => Ok(found.map(|(object, _)| object.kind)),
+                Err(_) if !is_indexed(h, id) => Ok(None),
+                Err(error) => Err(ObjectError::store(AT, error)),
+            }
         })?;
         // gix resolves deltas in this buffer, and the caches count only its length.
         data.shrink_to_fit();
         Ok(kind.map(|kind| (kind, data)))
     }
+}
+
+/// Returns whether a readable index lists an object, or the object is loose. gix fails every other lookup that finds
+/// nothing while one index is damaged. Here the objects of that index count as missing, so that the node goes on storing.
+fn is_indexed(handle: &OdbHandle, id: &Oid) -> bool {
+    handle.contains_for_write(id)
 }
 
 fn write_once(path: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -604,7 +610,7 @@ impl ObjectStore for BareRepo {
         if let Some(salvager) = &self.salvager {
             return Ok(matches!(salvager.find(id), Ok(Some(_))));
         }
-        let known = self.search_packs(|h| Ok(h.contains(id).then_some(())))?;
+        let known = self.search_packs(|h| Ok(is_indexed(h, id).then_some(())))?;
         Ok(known.is_some())
     }
 }

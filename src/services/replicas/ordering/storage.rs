@@ -3,14 +3,9 @@
 //! The log and the registers are in memory too. After a start, the registers come from the snapshot until the leader
 //! says how much of the log counts. Threads: the runtime, with disk access on blocking threads.
 
-#![expect(
-    clippy::result_large_err,
-    reason = "openraft prescribes the type of the errors"
-)]
-
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
-use std::io::{self, Cursor};
+use std::io;
 use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -22,34 +17,30 @@ use cellfs_base::sync::lock;
 use cellfs_base::tasks;
 use cellfs_base::{durable, format};
 use cellfs_model::lease::registers::{LeaseCommand, LeaseOutcome, LeaseRegisters};
-use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
+use futures::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
+use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use openraft::{
-    EmptyNode, Entry, EntryPayload, LogId, LogState, RaftLogReader, RaftSnapshotBuilder, Snapshot,
-    SnapshotMeta, StorageError, StorageIOError, StoredMembership, Vote,
+    EntryPayload, LogIdOptionExt, LogState, RaftLogReader, RaftSnapshotBuilder, Snapshot,
+    SnapshotMeta, StoredMembership,
 };
 use serde::{Deserialize, Serialize};
 
 use super::config::VoterSets;
 use super::log_file::{LogFile, replace_lost_log};
-use super::wire::{LogTypes, VoterId};
+use super::snapshot_parts::VoterSnapshot;
+use super::wire::LogTypes;
 
 const SNAPSHOT_FORMAT: StateFormat = StateFormat::new(format::ORDERING);
 
-type StorageResult<T> = Result<T, StorageError<VoterId>>;
-type VoterMembership = StoredMembership<VoterId, EmptyNode>;
-type StoredSnapshot = (SnapshotMeta<VoterId, EmptyNode>, Vec<u8>);
-
-fn write_failure(error: io::Error) -> StorageError<VoterId> {
-    StorageIOError::write(&error).into()
-}
+type VoterMembership = StoredMembershipOf<LogTypes>;
+type StoredSnapshot = (SnapshotMetaOf<LogTypes>, Vec<u8>);
 
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> StorageResult<T> {
+) -> io::Result<T> {
     let done = tasks::spawn_blocking(work).await;
-    done.map_err(io::Error::other)
-        .flatten()
-        .map_err(write_failure)
+    done.map_err(io::Error::other).flatten()
 }
 
 fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
@@ -67,21 +58,21 @@ pub(super) fn voter_sets(membership: &VoterMembership) -> VoterSets {
 /// One record of the log file.
 #[derive(Serialize, Deserialize)]
 enum LogChange {
-    Vote(Vote<VoterId>),
-    Append(Vec<Entry<LogTypes>>),
+    Vote(VoteOf<LogTypes>),
+    Append(Vec<EntryOf<LogTypes>>),
     /// Removes the entries from this index on.
     Truncate(u64),
     /// Removes the entries up to and including this log id.
-    Purge(LogId<VoterId>),
+    Purge(LogIdOf<LogTypes>),
 }
 
 #[derive(Debug, Default)]
 struct LogContent {
-    vote: Option<Vote<VoterId>>,
+    vote: Option<VoteOf<LogTypes>>,
     /// See [`LogFile::is_copy`].
     is_copy: bool,
-    purged: Option<LogId<VoterId>>,
-    entries: BTreeMap<u64, Entry<LogTypes>>,
+    purged: Option<LogIdOf<LogTypes>>,
+    entries: BTreeMap<u64, EntryOf<LogTypes>>,
 }
 
 impl LogContent {
@@ -114,14 +105,14 @@ impl VoterLog {
     }
 
     /// Returns the id of the last entry, which may have been purged.
-    pub(super) fn last_id(&self) -> Option<LogId<VoterId>> {
+    pub(super) fn last_id(&self) -> Option<LogIdOf<LogTypes>> {
         let content = lock(&self.content);
         let last = content.entries.last_key_value();
         last.map(|(_, entry)| entry.log_id).or(content.purged)
     }
 
     /// Makes a copied log count as complete if the log contains the leader's last committed entry.
-    pub(super) async fn note_committed(&self, committed: LogId<VoterId>) -> StorageResult<()> {
+    pub(super) async fn note_committed(&self, committed: LogIdOf<LogTypes>) -> io::Result<()> {
         let is_caught_up = {
             let content = lock(&self.content);
             content.is_copy
@@ -138,9 +129,9 @@ impl VoterLog {
         Ok(())
     }
 
-    async fn record(&self, change: LogChange) -> StorageResult<()> {
+    async fn record(&self, change: LogChange) -> io::Result<()> {
         let file = self.file.clone();
-        let record = encode(&change).map_err(write_failure)?;
+        let record = encode(&change)?;
         on_disk(move || lock(&file).append(&record)).await?;
         lock(&self.content).apply(change);
         Ok(())
@@ -151,7 +142,7 @@ impl RaftLogReader<LogTypes> for VoterLog {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,
-    ) -> StorageResult<Vec<Entry<LogTypes>>> {
+    ) -> io::Result<Vec<EntryOf<LogTypes>>> {
         Ok(lock(&self.content)
             .entries
             .range(range)
@@ -159,12 +150,16 @@ impl RaftLogReader<LogTypes> for VoterLog {
             .collect())
     }
 
-    /// openraft gives a message a fixed time, so long entries must not pile up in one message.
+    async fn read_vote(&mut self) -> io::Result<Option<VoteOf<LogTypes>>> {
+        Ok(lock(&self.content).vote)
+    }
+
+    /// A message has a fixed time, so long entries must not pile up in one message.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
         end: u64,
-    ) -> StorageResult<Vec<Entry<LogTypes>>> {
+    ) -> io::Result<Vec<EntryOf<LogTypes>>> {
         const BYTES_MAX: usize = 32 << 10;
         let mut entries = self.try_get_log_entries(start..end).await?;
         let mut bytes = 0;
@@ -180,7 +175,7 @@ impl RaftLogReader<LogTypes> for VoterLog {
 impl RaftLogStorage<LogTypes> for VoterLog {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> StorageResult<LogState<LogTypes>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<LogTypes>> {
         let last_log_id = self.last_id();
         Ok(LogState {
             last_purged_log_id: lock(&self.content).purged,
@@ -192,7 +187,7 @@ impl RaftLogStorage<LogTypes> for VoterLog {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<VoterId>) -> StorageResult<()> {
+    async fn save_vote(&mut self, vote: &VoteOf<LogTypes>) -> io::Result<()> {
         let stored = lock(&self.content).vote;
         debug_assert!(
             !stored.is_some_and(|stored| *vote < stored),
@@ -201,25 +196,21 @@ impl RaftLogStorage<LogTypes> for VoterLog {
         self.record(LogChange::Vote(*vote)).await
     }
 
-    async fn read_vote(&mut self) -> StorageResult<Option<Vote<VoterId>>> {
-        Ok(lock(&self.content).vote)
-    }
-
-    async fn append<I>(&mut self, entries: I, flushed: LogFlushed<LogTypes>) -> StorageResult<()>
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<LogTypes>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<LogTypes>> + Send,
+        I: IntoIterator<Item = EntryOf<LogTypes>> + Send,
     {
         self.record(LogChange::Append(entries.into_iter().collect()))
             .await?;
-        flushed.log_io_completed(Ok(()));
+        flushed.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, first: LogId<VoterId>) -> StorageResult<()> {
-        self.record(LogChange::Truncate(first.index)).await
+    async fn truncate_after(&mut self, last: Option<LogIdOf<LogTypes>>) -> io::Result<()> {
+        self.record(LogChange::Truncate(last.next_index())).await
     }
 
-    async fn purge(&mut self, last: LogId<VoterId>) -> StorageResult<()> {
+    async fn purge(&mut self, last: LogIdOf<LogTypes>) -> io::Result<()> {
         let changes = {
             let mut content = lock(&self.content);
             content.apply(LogChange::Purge(last));
@@ -245,7 +236,7 @@ impl RaftLogStorage<LogTypes> for VoterLog {
 #[derive(Debug)]
 pub(super) struct AppliedState {
     pub(super) registers: LeaseRegisters,
-    last: Option<LogId<VoterId>>,
+    last: Option<LogIdOf<LogTypes>>,
     membership: VoterMembership,
     /// When this voter applied the latest grant or renewal of each lease. The time is later than the holder's request.
     renewed_at: HashMap<LeaseId, Instant>,
@@ -279,6 +270,22 @@ impl AppliedState {
             .elapsed()
     }
 
+    fn apply_entry(&mut self, entry: EntryOf<LogTypes>) -> LeaseOutcome {
+        debug_assert!(
+            Some(entry.log_id) > self.last,
+            "entries apply once, in order"
+        );
+        self.last = Some(entry.log_id);
+        match entry.payload {
+            EntryPayload::Normal(command) => return self.apply(entry.log_id.index, command),
+            EntryPayload::Membership(new) => {
+                self.membership = StoredMembership::new(Some(entry.log_id), new);
+            }
+            EntryPayload::Blank => {}
+        }
+        LeaseOutcome::Done
+    }
+
     fn apply(&mut self, index: u64, command: LeaseCommand) -> LeaseOutcome {
         let leases = match &command {
             LeaseCommand::Accept { leases, .. } => leases.iter().map(|(lease, _)| *lease).collect(),
@@ -308,16 +315,13 @@ pub(super) struct VoterRegisters {
     path: PathBuf,
 }
 
-fn to_snapshot(stored: StoredSnapshot) -> Snapshot<LogTypes> {
-    let (meta, bytes) = stored;
-    Snapshot {
-        meta,
-        snapshot: Box::new(Cursor::new(bytes)),
-    }
+fn to_snapshot(stored: StoredSnapshot) -> VoterSnapshot {
+    let (meta, snapshot) = stored;
+    Snapshot { meta, snapshot }
 }
 
 impl VoterRegisters {
-    async fn save(&self, new: StoredSnapshot) -> StorageResult<()> {
+    async fn save(&self, new: StoredSnapshot) -> io::Result<()> {
         let mut current = self.snapshot.lock().await;
         let path = self.path.clone();
         let (new_meta, _) = &new;
@@ -333,19 +337,16 @@ impl VoterRegisters {
 }
 
 impl RaftSnapshotBuilder<LogTypes> for VoterRegisters {
-    async fn build_snapshot(&mut self) -> StorageResult<Snapshot<LogTypes>> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<VoterSnapshot> {
         let snapshot = {
             let applied = lock(&self.applied);
-            let snapshot_id = applied
-                .last
-                .map(|log_id| log_id.to_string())
-                .unwrap_or_default();
             let meta = SnapshotMeta {
                 last_log_id: applied.last,
                 last_membership: applied.membership.clone(),
-                snapshot_id,
             };
-            (meta, encode(&applied.registers).map_err(write_failure)?)
+            (meta, encode(&applied.registers)?)
         };
         self.save(snapshot.clone()).await?;
         Ok(to_snapshot(snapshot))
@@ -353,57 +354,44 @@ impl RaftSnapshotBuilder<LogTypes> for VoterRegisters {
 }
 
 impl RaftStateMachine<LogTypes> for VoterRegisters {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> StorageResult<(Option<LogId<VoterId>>, VoterMembership)> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogIdOf<LogTypes>>, VoterMembership)> {
         let applied = lock(&self.applied);
         Ok((applied.last, applied.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> StorageResult<Vec<LeaseOutcome>>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<LogTypes>> + Send,
+        S: Stream<Item = io::Result<EntryResponder<LogTypes>>> + Unpin + Send,
     {
-        let mut applied = lock(&self.applied);
-        let apply = |entry: Entry<LogTypes>| {
-            debug_assert!(
-                Some(entry.log_id) > applied.last,
-                "entries apply once, in order"
-            );
-            applied.last = Some(entry.log_id);
-            match entry.payload {
-                EntryPayload::Normal(command) => return applied.apply(entry.log_id.index, command),
-                EntryPayload::Membership(new) => {
-                    applied.membership = StoredMembership::new(Some(entry.log_id), new);
-                }
-                EntryPayload::Blank => {}
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let outcome = lock(&self.applied).apply_entry(entry);
+            if let Some(responder) = responder {
+                responder.send(outcome);
             }
-            LeaseOutcome::Done
-        };
-        Ok(entries.into_iter().map(apply).collect())
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> StorageResult<Box<Cursor<Vec<u8>>>> {
-        Ok(Box::default())
-    }
-
     async fn install_snapshot(
         &mut self,
-        meta: &SnapshotMeta<VoterId, EmptyNode>,
-        bytes: Box<Cursor<Vec<u8>>>,
-    ) -> StorageResult<()> {
-        let snapshot = (meta.clone(), bytes.into_inner());
-        let applied = AppliedState::from_snapshot(Some(&snapshot)).map_err(write_failure)?;
+        meta: &SnapshotMetaOf<LogTypes>,
+        bytes: Vec<u8>,
+    ) -> io::Result<()> {
+        let snapshot = (meta.clone(), bytes);
+        let applied = AppliedState::from_snapshot(Some(&snapshot))?;
         self.save(snapshot).await?;
         *lock(&self.applied) = applied;
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> StorageResult<Option<Snapshot<LogTypes>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<VoterSnapshot>> {
         Ok(self.snapshot.lock().await.clone().map(to_snapshot))
     }
 }
@@ -423,7 +411,7 @@ pub(super) fn open(dir: &Path) -> io::Result<(VoterLog, VoterRegisters)> {
         content.apply(postcard::from_bytes(&record).map_err(io::Error::other)?);
     }
     content.is_copy = file.is_copy();
-    // With a committed vote for itself, a voter leads again without an election.
+    // With a committed vote for itself, a voter stands for election as it starts.
     content
         .vote
         .iter_mut()
@@ -446,10 +434,13 @@ pub(super) fn open(dir: &Path) -> io::Result<(VoterLog, VoterRegisters)> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::testing::{StoreBuilder, Suite, blank_ent, log_id};
+    use openraft::testing::log::{StoreBuilder, Suite};
+    use openraft::testing::{blank_ent, log_id};
+    use openraft::{StorageError, Vote};
     use tempfile::TempDir;
 
     use super::*;
+    use crate::ordering::wire::VoterId;
 
     impl From<u64> for VoterId {
         fn from(number: u64) -> Self {
@@ -462,16 +453,76 @@ mod tests {
     struct FreshStorage;
 
     impl StoreBuilder<LogTypes, VoterLog, VoterRegisters, TempDir> for FreshStorage {
-        async fn build(&self) -> StorageResult<(TempDir, VoterLog, VoterRegisters)> {
+        async fn build(
+            &self,
+        ) -> Result<(TempDir, VoterLog, VoterRegisters), StorageError<LogTypes>> {
             let dir = tempfile::tempdir().unwrap();
             let (log, registers) = open(dir.path()).unwrap();
             Ok((dir, log, registers))
         }
     }
 
-    #[test]
-    fn the_suite_of_openraft_passes() {
-        Suite::test_all(FreshStorage).unwrap();
+    #[tokio::test]
+    async fn the_suite_of_openraft_passes() {
+        Suite::test_all(FreshStorage).await.unwrap();
+    }
+
+    /// openraft's types decide these bytes, and stored voters must open with any later version of openraft.
+    #[tokio::test]
+    async fn the_stored_forms_of_the_log_and_the_snapshot_open() {
+        let voter = VoterId([7; 32]);
+        let id = |index: u8| [&[2][..], &voter.0, &[index]].concat();
+        let one_voter = [&[1, 1][..], &voter.0, &[1], &voter.0].concat();
+        let records = [
+            [&[3][..], &id(4)].concat(),
+            [
+                &[1, 3][..],
+                &id(5),
+                &[0],
+                &id(6),
+                &[2],
+                &one_voter,
+                &id(7),
+                &[1, 5, 1, 9],
+            ]
+            .concat(),
+            [&[0, 2][..], &voter.0, &[1]].concat(),
+        ];
+        let registers = encode(&LeaseRegisters::default()).unwrap();
+        let registers = encode(&registers).unwrap();
+        let snapshot = [
+            &[1][..],
+            &id(4),
+            &[1],
+            &id(0),
+            &one_voter,
+            b"\x02id",
+            &registers,
+        ]
+        .concat();
+
+        let dir = tempfile::tempdir().unwrap();
+        let (mut file, _) = LogFile::open(&dir.path().join("log")).unwrap();
+        for record in records {
+            file.append(&record).unwrap();
+        }
+        let snapshot: StoredSnapshot = postcard::from_bytes(&snapshot).unwrap();
+        SNAPSHOT_FORMAT
+            .write(&dir.path().join("snapshot"), &snapshot)
+            .unwrap();
+
+        let (mut log, registers) = open(dir.path()).unwrap();
+        assert_eq!(
+            log.read_vote().await.unwrap(),
+            Some(Vote::new_committed(2, voter))
+        );
+        let entries = log.try_get_log_entries(..).await.unwrap();
+        let unlock = LeaseCommand::UnlockPath(LeaseId(std::num::NonZeroU64::MIN), 9);
+        assert_eq!(entries[2].payload, EntryPayload::Normal(unlock));
+        assert_eq!(log.last_id(), Some(log_id::<LogTypes>(2, voter, 7)));
+        let applied = lock(&registers.applied);
+        assert_eq!(applied.last, Some(log_id::<LogTypes>(2, voter, 4)));
+        assert_eq!(applied.voters().0, [[NodeId(voter.0)]]);
     }
 
     #[tokio::test]
@@ -479,7 +530,7 @@ mod tests {
         let (dir, log, mut registers) = FreshStorage.build().await.unwrap();
         assert!(!log.is_copy());
         let entry = blank_ent::<LogTypes>(1, VoterId::from(1), 0);
-        registers.apply(vec![entry]).await.unwrap();
+        lock(&registers.applied).apply_entry(entry);
         registers.build_snapshot().await.unwrap();
         assert!(!open(dir.path()).unwrap().0.is_copy());
 
@@ -504,10 +555,12 @@ mod tests {
         log.record(LogChange::Append(entries.clone()))
             .await
             .unwrap();
-        registers.apply(entries[..3].to_vec()).await.unwrap();
+        for entry in &entries[..3] {
+            lock(&registers.applied).apply_entry(entry.clone());
+        }
         registers.build_snapshot().await.unwrap();
-        log.purge(log_id(1, voter, 2)).await.unwrap();
-        log.truncate(log_id(1, voter, 5)).await.unwrap();
+        log.purge(entries[2].log_id).await.unwrap();
+        log.truncate_after(Some(entries[4].log_id)).await.unwrap();
 
         let (mut log, mut registers) = open(dir.path()).unwrap();
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, voter)));

@@ -1,11 +1,10 @@
 //! This node as a voter: an instance of openraft, with timers and links to the other voters.
 //!
-//! openraft gives each message only the time between two heartbeats, and has no pre-vote. This file therefore starts
-//! the heartbeats and the elections itself. Messages then get time for slow links. A voter that is cut off does not
-//! raise its term, and so does not unseat the leader on returning.
+//! openraft derives all its times from the pause between two heartbeats. This file therefore starts the heartbeats and
+//! the elections itself. Heartbeats are then frequent, and messages still get time for slow links. A voter that is cut
+//! off does not raise its term, and so does not unseat the leader on returning.
 //!
-//! Invariants: a restarted leader answers no read before it has applied its log again. A voter with a copied log
-//! follows only a leader that has shown a majority without this voter.
+//! Invariant: a voter with a copied log follows only a leader that has shown a majority without this voter.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -17,21 +16,22 @@ use cellfs_base::sync::lock;
 use cellfs_base::tasks;
 use cellfs_base::thresholds::Thresholds;
 use cellfs_model::lease::LEASE_TIME;
-use cellfs_network::request::RequestError;
-use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
-use openraft::network::{Backoff, RPCOption};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
+use openraft::type_config::alias::VoteOf;
 use openraft::{
-    EmptyNode, LogId, Raft, RaftMetrics, RaftNetwork, RaftNetworkFactory, ServerState,
+    EmptyNode, Raft, RaftMetrics, RaftNetworkFactory, RaftNetworkV2, ReadPolicy, ServerState,
     SnapshotPolicy,
 };
 use tokio::time::timeout;
 
 use super::config::{OrderingConfig, VoterSets};
 use super::election::{ElectionTimer, JITTER_MS, MESSAGE_MS};
+use super::snapshot_parts::{SnapshotAssembly, VoterSnapshot, split_snapshot};
 use super::storage::VoterLog;
 use super::storage::{self, VoterRegisters, voter_sets};
 use super::wire::{
@@ -55,15 +55,14 @@ pub(super) struct LocalVoter {
     pub(super) group: u64,
     pub(super) registers: VoterRegisters,
     pub(super) log: VoterLog,
-    raft: Raft<LogTypes>,
+    raft: Raft<LogTypes, VoterRegisters>,
     members: Arc<MemberService>,
     timer: Arc<Mutex<ElectionTimer>>,
     /// The term in which this voter has last led, and since when.
     leads_since: Mutex<Option<(u64, Instant)>>,
     /// Locked during a change of the voters. Holds the reason if the last change has failed.
     change: Arc<tokio::sync::Mutex<Option<String>>>,
-    /// The end of the log at the start. The registers begin at the snapshot, and earlier answers may rest on more.
-    last_at_start: Option<LogId<VoterId>>,
+    arriving: Mutex<SnapshotAssembly>,
     /// While the log is a copy: the leader to follow, with its earliest term that counts. Locked during a check.
     proven_leader: Arc<tokio::sync::Mutex<Option<(NodeId, u64)>>>,
 }
@@ -87,14 +86,16 @@ impl LocalVoter {
             enable_heartbeat: false,
             enable_elect: false,
             install_snapshot_timeout: 30_000,
-            snapshot_max_chunk_size: 256 << 10,
+            backoff: Some("200ms 200ms 200ms".to_owned()),
+            // A voter from a backup has a shorter log than it has confirmed, and needs those entries again. That is safe
+            // only because such a voter does not vote until it has caught up.
+            allow_log_reversion: Some(true),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_entries),
             max_in_snapshot_log_to_keep: snapshot_entries / 4,
             max_payload_entries: (snapshot_entries * 3).div_ceil(20),
             ..openraft::Config::default()
         };
         let settings = Arc::new(settings.validate().map_err(|error| error.to_string())?);
-        let last_at_start = log.last_id();
         let me = members.id();
         let group = config.group;
         let timer = Arc::new(Mutex::new(ElectionTimer::new(
@@ -129,7 +130,7 @@ impl LocalVoter {
             timer,
             leads_since: Mutex::default(),
             change: Arc::default(),
-            last_at_start,
+            arriving: Mutex::default(),
             proven_leader: Arc::default(),
         })
     }
@@ -142,7 +143,7 @@ impl LocalVoter {
     pub(super) fn failure(&self) -> Option<String> {
         self.raft
             .metrics()
-            .borrow()
+            .borrow_watched()
             .running_state
             .as_ref()
             .err()
@@ -150,14 +151,14 @@ impl LocalVoter {
     }
 
     fn voters(&self) -> VoterSets {
-        voter_sets(&self.raft.metrics().borrow().membership_config)
+        voter_sets(&self.raft.metrics().borrow_watched().membership_config)
     }
 
     /// Sends a heartbeat or starts an election, if either is due.
     pub(super) async fn tick(&self) {
         let (state, has_leader) = {
             let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             (metrics.state, metrics.current_leader.is_some())
         };
         let links = self
@@ -190,7 +191,10 @@ impl LocalVoter {
                 self.raft.trigger().heartbeat().await
             }
             ServerState::Leader => return,
-            _ if may_stand && is_due => self.raft.trigger().elect().await,
+            _ if may_stand && is_due => {
+                let asks_before = false;
+                self.raft.trigger().elect(asks_before).await
+            }
             _ => return,
         };
         self.note_activity();
@@ -202,7 +206,7 @@ impl LocalVoter {
 
     /// Returns a lower bound on how long this voter has led in the current term.
     fn leads_for(&self) -> Duration {
-        let term = self.raft.metrics().borrow().current_term;
+        let term = self.raft.metrics().borrow_watched().current_term;
         let mut since = lock(&self.leads_since);
         since.take_if(|(known_term, _)| *known_term != term);
         since
@@ -240,41 +244,51 @@ impl LocalVoter {
         if self.log.is_copy() {
             let vote = match &message {
                 VoterMessage::Append(request) => request.vote,
-                VoterMessage::Snapshot(request) => request.vote,
+                VoterMessage::Snapshot(part) => part.vote,
                 VoterMessage::Vote(_) => return Err(COPIED_LOG.to_owned()),
             };
             self.require_proven_leader(peer, vote.leader_id.term)?;
         }
 
         let answer = match message {
-            VoterMessage::Append(request) => {
-                // An earlier term's commit index can lag behind entries that this voter has confirmed.
-                let committed = request
-                    .leader_commit
-                    .filter(|id| id.leader_id == request.vote.leader_id);
-                let answer = self.raft.append_entries(request).await;
-                if let (Ok(AppendEntriesResponse::Success), Some(committed)) = (&answer, committed)
-                {
-                    self.log
-                        .note_committed(committed)
-                        .await
-                        .map_err(|error| error.to_string())?;
-                }
-                answer.map(VoterAnswer::Append)
+            VoterMessage::Append(request) => self.append(request).await?,
+            VoterMessage::Vote(request) => {
+                let response = self.raft.vote(request).await;
+                VoterAnswer::Vote(response.map_err(|error| error.to_string())?)
             }
-            VoterMessage::Vote(request) => self.raft.vote(request).await.map(VoterAnswer::Vote),
-            VoterMessage::Snapshot(request) => match self.raft.install_snapshot(request).await {
-                Err(RaftError::Fatal(fatal)) => Err(RaftError::Fatal(fatal)),
-                Err(RaftError::APIError(error)) => Ok(VoterAnswer::Snapshot(Err(error))),
-                Ok(answer) => Ok(VoterAnswer::Snapshot(Ok(answer))),
-            },
+            VoterMessage::Snapshot(part) => {
+                let vote = part.vote;
+                let Some(whole) = lock(&self.arriving).add(part)? else {
+                    return Ok(VoterAnswer::Snapshot(None));
+                };
+                let response = self.raft.install_full_snapshot(vote, whole).await;
+                VoterAnswer::Snapshot(Some(response.map_err(|error| error.to_string())?))
+            }
         };
         match &answer {
-            Ok(VoterAnswer::Append(AppendEntriesResponse::HigherVote(_))) | Err(_) => {}
-            Ok(VoterAnswer::Vote(response)) if !response.vote_granted => {}
-            Ok(_) => self.note_activity(),
+            VoterAnswer::HigherVote(_) => {}
+            VoterAnswer::Vote(response) if !response.vote_granted => {}
+            _ => self.note_activity(),
         }
-        answer.map_err(|error| error.to_string())
+        Ok(answer)
+    }
+
+    async fn append(&self, request: AppendEntriesRequest<LogTypes>) -> Result<VoterAnswer, String> {
+        // An earlier term's commit index can lag behind entries that this voter has confirmed.
+        let committed = request
+            .leader_commit
+            .filter(|id| id.leader_id == request.vote.leader_id);
+        let result = self.raft.append_entries(request).await;
+        let last = match result.map_err(|error| error.to_string())? {
+            Ok(last) => last,
+            Err(AppendError::Conflict { log_id, .. }) => return Ok(VoterAnswer::Conflict(log_id)),
+            Err(AppendError::HigherVote(vote)) => return Ok(VoterAnswer::HigherVote(vote)),
+        };
+        if let Some(committed) = committed {
+            let noted = self.log.note_committed(committed).await;
+            noted.map_err(|error| error.to_string())?;
+        }
+        Ok(VoterAnswer::Appended(last))
     }
 
     /// Serves a call if this voter leads a majority.
@@ -285,7 +299,7 @@ impl LocalVoter {
                 let leader = self
                     .raft
                     .metrics()
-                    .borrow()
+                    .borrow_watched()
                     .current_leader
                     .map(|voter| NodeId(voter.0));
                 GroupAnswer::Elsewhere(leader.filter(|leader| *leader != self.members.id()))
@@ -299,13 +313,8 @@ impl LocalVoter {
                 self.raft.client_write(command).await.ok()?.data,
             ));
         }
-        self.raft.ensure_linearizable().await.ok()?;
-        // A leader that resumes its term knows only the snapshot as committed. An entry of a later term follows all
-        // committed entries of the log at the start.
-        let is_replayed = |metrics: &RaftMetrics<_, _>| metrics.last_applied >= self.last_at_start;
         self.raft
-            .wait(None)
-            .metrics(is_replayed, "replay")
+            .ensure_linearizable(ReadPolicy::ReadIndex)
             .await
             .ok()?;
         if let GroupCall::SetVoters(from, voters) = call {
@@ -370,7 +379,7 @@ impl LocalVoter {
                 let added = raft
                     .add_learner(*voter, EmptyNode {}, awaits_catch_up)
                     .await?;
-                let has_log = |metrics: &RaftMetrics<_, _>| {
+                let has_log = |metrics: &RaftMetrics<LogTypes>| {
                     // A node that no longer leads has no such list, and its change fails below.
                     let matched = metrics.replication.as_ref();
                     matched.is_none_or(|matched| matched.get(voter) >= Some(&Some(added.log_id)))
@@ -408,18 +417,21 @@ struct VoterLink {
     peer: NodeId,
 }
 
-type LinkError<E = openraft::error::Infallible> =
-    RPCError<VoterId, EmptyNode, RaftError<VoterId, E>>;
-
-fn unreachable<E: std::error::Error>(error: Option<RequestError>) -> LinkError<E> {
-    RPCError::Unreachable(Unreachable::new(&error.unwrap_or(RequestError::Malformed)))
+fn unexpected(answer: &VoterAnswer) -> Unreachable<LogTypes> {
+    Unreachable::from_string(format!("the answer does not fit the message: {answer:?}"))
 }
 
 impl VoterLink {
-    async fn send(&self, message: VoterMessage) -> Result<VoterAnswer, RequestError> {
-        self.members
-            .call(self.peer, &VoterRequest(self.group, message))
+    async fn send(
+        &self,
+        message: VoterMessage,
+        option: &RPCOption,
+    ) -> Result<VoterAnswer, Unreachable<LogTypes>> {
+        let request = VoterRequest(self.group, message);
+        timeout(option.hard_ttl(), self.members.call(self.peer, &request))
             .await
+            .map_err(|elapsed| Unreachable::new(&elapsed))?
+            .map_err(|error| Unreachable::new(&error))
     }
 }
 
@@ -434,49 +446,59 @@ impl RaftNetworkFactory<LogTypes> for VoterLink {
     }
 }
 
-impl RaftNetwork<LogTypes> for VoterLink {
+impl RaftNetworkV2<LogTypes> for VoterLink {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<LogTypes>,
-        _: RPCOption,
-    ) -> Result<AppendEntriesResponse<VoterId>, LinkError> {
-        match self.send(VoterMessage::Append(request)).await {
-            Ok(VoterAnswer::Append(answer)) => Ok(answer),
-            other => Err(unreachable(other.err())),
+        option: RPCOption,
+    ) -> Result<AppendResult<LogTypes>, RPCError<LogTypes>> {
+        match self.send(VoterMessage::Append(request), &option).await? {
+            VoterAnswer::Appended(last) => Ok(Ok(last)),
+            VoterAnswer::Conflict(log_id) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            VoterAnswer::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote))),
+            other => Err(unexpected(&other).into()),
         }
     }
 
     async fn vote(
         &mut self,
-        request: VoteRequest<VoterId>,
-        _: RPCOption,
-    ) -> Result<VoteResponse<VoterId>, LinkError> {
+        request: VoteRequest<LogTypes>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<LogTypes>, RPCError<LogTypes>> {
         let own_log = request.last_log_id;
-        match self.send(VoterMessage::Vote(request)).await {
-            Ok(VoterAnswer::Vote(answer)) => {
+        match self.send(VoterMessage::Vote(request), &option).await? {
+            VoterAnswer::Vote(answer) => {
                 if answer.last_log_id > own_log {
                     lock(&self.timer).note_later_log(Instant::now());
                 }
                 Ok(answer)
             }
-            other => Err(unreachable(other.err())),
+            other => Err(unexpected(&other).into()),
         }
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        request: InstallSnapshotRequest<LogTypes>,
-        _: RPCOption,
-    ) -> Result<InstallSnapshotResponse<VoterId>, LinkError<InstallSnapshotError>> {
-        let refused =
-            |error| RemoteError::new(VoterId(self.peer.0), RaftError::APIError(error)).into();
-        match self.send(VoterMessage::Snapshot(request)).await {
-            Ok(VoterAnswer::Snapshot(answer)) => answer.map_err(refused),
-            other => Err(unreachable(other.err())),
+        vote: VoteOf<LogTypes>,
+        snapshot: VoterSnapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<LogTypes>, StreamingError<LogTypes>> {
+        let transfer = async {
+            let mut answer = VoterAnswer::Snapshot(None);
+            for part in split_snapshot(vote, &snapshot) {
+                answer = self.send(VoterMessage::Snapshot(part), &option).await?;
+            }
+            match answer {
+                VoterAnswer::Snapshot(Some(response)) => Ok(response),
+                other => Err(unexpected(&other)),
+            }
+        };
+        tokio::select! {
+            closed = cancel => Err(closed.into()),
+            response = transfer => Ok(response?),
         }
-    }
-
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(Duration::from_millis(200)))
     }
 }

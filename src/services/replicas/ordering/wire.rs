@@ -1,7 +1,6 @@
 //! The requests about ordered directories, and the types that openraft runs on.
 
 use std::fmt;
-use std::io::Cursor;
 use std::time::Duration;
 
 use cellfs_base::id::{LeaseId, NodeId, VolumeName};
@@ -14,13 +13,12 @@ use cellfs_model::lease::registers::{
     FencedLease, LeaseCommand, LeaseOutcome, LeaseState, PathLock, StoredAnswer,
 };
 use cellfs_network::request::{LIST_BYTES_MAX, PeerRequest, RequestKind};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::type_config::alias::{LogIdOf, VoteOf};
 use serde::{Deserialize, Serialize};
 
 use super::config::VoterSets;
+use super::snapshot_parts::SnapshotPart;
 
 /// Enough for the answers of the largest batches, and for all git-lfs locks.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -46,16 +44,22 @@ openraft::declare_raft_types!(
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum VoterMessage {
     Append(AppendEntriesRequest<LogTypes>),
-    Vote(VoteRequest<VoterId>),
-    Snapshot(InstallSnapshotRequest<LogTypes>),
+    Vote(VoteRequest<LogTypes>),
+    Snapshot(SnapshotPart),
 }
 
 /// The answer to a [`VoterMessage`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum VoterAnswer {
-    Append(AppendEntriesResponse<VoterId>),
-    Vote(VoteResponse<VoterId>),
-    Snapshot(Result<InstallSnapshotResponse<VoterId>, openraft::error::InstallSnapshotError>),
+    /// The voter's log agrees with the leader's up to this entry.
+    Appended(Option<LogIdOf<LogTypes>>),
+    /// The voter lacks this entry, which the sent entries follow.
+    Conflict(LogIdOf<LogTypes>),
+    /// The voter has this later vote, and follows the sender no longer.
+    HigherVote(VoteOf<LogTypes>),
+    Vote(VoteResponse<LogTypes>),
+    /// `None` until the last part has arrived.
+    Snapshot(Option<SnapshotResponse<LogTypes>>),
 }
 
 /// A message for a voter of the group with the given id.
@@ -229,7 +233,7 @@ mod tests {
 
         assert_request_bytes(
             &VoterRequest(7, VoterMessage::Vote(vote)),
-            &[&[38, 7, 1, 2], &[0; 32], &[0, 0]],
+            &[&[38, 7, 1, 2], &[0; 32], &[0, 0, 0]],
         );
         let hand_over = LeaseCommand::HandOver((lease, 3), None);
         assert_request_bytes(

@@ -12,7 +12,7 @@ use super::BareRepo;
 use super::removal::write_shallow;
 use crate::git::links::parse_commit;
 use crate::git::objects::{ObjectError, ObjectKind, ObjectStore};
-use crate::git::repack::{list_indexes, open_index};
+use crate::git::repack::{list_ids, list_indexes, open_index};
 use crate::git::repair::is_damaged;
 
 impl BareRepo {
@@ -45,7 +45,7 @@ impl BareRepo {
             if is_damaged(&path, &mut |_| ())? {
                 return Err(io::Error::other("a pack is damaged too"));
             }
-            for id in open_index(&path)?.iter().map(|entry| entry.oid) {
+            for id in list_ids(&open_index(&path)?) {
                 if self.is_packed_commit(&id).map_err(io::Error::other)? {
                     commits.insert(id);
                 }
@@ -55,10 +55,7 @@ impl BareRepo {
     }
 
     fn is_packed_commit(&self, id: &Oid) -> Result<bool, ObjectError> {
-        let header = self.search_packs(|packs| {
-            let header = gix_odb::Header::try_header(packs, id);
-            header.map_err(|error| ObjectError::store("reading a header", error))
-        })?;
+        let header = self.find_packed_header(id)?;
         Ok(header.is_some_and(|header| header.kind().is_commit()))
     }
 
