@@ -110,10 +110,9 @@ fn change(state: &Path, changes: &BTreeMap<&str, Vec<String>>) -> CommandResult<
     let is_running = StateLock::is_held(state);
     let is_for_folders = changes.keys().any(|key| keys::FOLDER_KEYS.contains(key));
     let method = (is_running && !is_for_folders).then(|| restart::choose_method(state));
-    // A new start takes the flags that a person types then, and a node of release 0.3 repeats all of its flags.
+    // A new start takes the flags that a person types then.
     if method == Some(RestartMethod::InPlace)
         && let Some(mut last) = LastStart::read_if_running(state)
-        && restart::is_node_of_this_release(state)
     {
         changes.keys().for_each(|key| last.replace(key));
         last.write(state)?;
