@@ -10,7 +10,6 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cellfs_base::format::{CellRules, MergeRules};
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::path::VolumePath;
 use cellfs_base::retention_policy::RetentionPolicy;
@@ -56,11 +55,7 @@ pub(crate) fn open(dir: &Path, node: u8) -> Result<Arc<Volume>, String> {
         1 << 20,
         VolumeStart::Recover,
     );
-    let volume = opened.map_err(|e| e.to_string())?;
-    volume
-        .store()
-        .follow_switch(Arc::new(CellRules::new(MergeRules::LATEST)));
-    Ok(volume)
+    opened.map_err(|e| e.to_string())
 }
 
 pub(crate) fn mount(v: &Arc<Volume>) -> VolumeFs {

@@ -113,7 +113,6 @@ const ORDERS: &[ModuleOrder] = &[
             "adoption",
             "conversion",
             "checkout",
-            "rule_switch",
             "link_targets",
             "space",
             "health",

@@ -1,10 +1,8 @@
 //! Version numbers of the wire protocols and storage formats, as printed by `cellfs version`.
 //! Increment the number here when changing a format.
 
-use std::sync::atomic::{AtomicU8, Ordering};
-
-/// The peer protocol. Sent in the first frame of a connection.
-pub const PEER_PROTOCOL: u16 = 2;
+/// The peer protocol. Sent in the first frame of a connection; nodes with different numbers refuse each other.
+pub const PEER_PROTOCOL: u16 = 3;
 /// The journal. Stored in the magic number.
 pub const JOURNAL: u8 = 1;
 /// Record commits. Stored as the first byte of the `head` blob, which also names the commit's
@@ -33,11 +31,8 @@ pub const COPY_STATES: u8 = 1;
 pub const OBJECTS: u8 = 1;
 /// Pinned and unpinned paths. Stored as the first byte of the file, except in version 1.
 pub const PINS: u8 = 2;
-/// Promises made to nodes dropping a copy. Stored as the first byte of the file. A node writes the
-/// number of its cell's [`MergeRules`].
-pub const PROMISES: u8 = MERGE;
-/// What a node knows of its cell's switch to later [`MergeRules`]. Stored as the first byte of the file.
-pub const RULE_SWITCH: u8 = 4;
+/// Promises made to nodes dropping a copy. Stored as the first byte of the file.
+pub const PROMISES: u8 = 4;
 /// Saved head announcements. Stored as the first byte of the file, except in version 1.
 pub const NOTICES: u8 = 2;
 /// The cell's settings. Stored as the first byte of the file.
@@ -70,7 +65,7 @@ pub const ADOPTED: u8 = 1;
 pub const FOLDERS: u8 = 1;
 /// The directories that a node has mounted. Stored as the first byte of the file.
 pub const KNOWN_FOLDERS: u8 = 1;
-/// The ticket of a named cell, which earlier releases refuse. Other tickets begin with [`CELL`].
+/// The ticket of a named cell. Other tickets begin with [`CELL`].
 pub const NAMED_TICKET: u8 = 2;
 /// The lengths and checksums of files at a clean stop. Stored as the first byte of the file.
 pub const STOP_RECORD: u8 = 1;
@@ -107,7 +102,7 @@ pub enum MergeRules {
 }
 
 impl MergeRules {
-    /// The rules of new cells.
+    /// The rules of new commits.
     pub const LATEST: Self = Self::V4;
     /// All versions, the earliest first.
     pub const ALL: [Self; 3] = [Self::V2, Self::V3, Self::V4];
@@ -127,39 +122,10 @@ impl MergeRules {
     pub fn from_number(number: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|rules| rules.number() == number)
     }
-
-    /// Lists the versions to which a cell can have switched, up to this one.
-    pub fn switches(self) -> impl DoubleEndedIterator<Item = Self> {
-        let later = Self::ALL.into_iter().skip(1);
-        later.filter(move |rules| *rules <= self)
-    }
-}
-
-/// The [`MergeRules`] to which a cell has switched, as far as a node knows. The version only rises. Threads: any.
-#[derive(Debug, Default)]
-pub struct CellRules(AtomicU8);
-
-impl CellRules {
-    /// Starts at a version.
-    #[must_use]
-    pub fn new(rules: MergeRules) -> Self {
-        Self(rules.number().into())
-    }
-
-    /// Returns the version.
-    #[must_use]
-    pub fn get(&self) -> MergeRules {
-        MergeRules::from_number(self.0.load(Ordering::SeqCst)).unwrap_or_default()
-    }
-
-    /// Switches to a version, unless the present one is later.
-    pub fn raise_to(&self, rules: MergeRules) {
-        self.0.fetch_max(rules.number(), Ordering::SeqCst);
-    }
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 40] = [
+pub const DISK: [(&str, u8); 39] = [
     ("adopted", ADOPTED),
     ("away", COPY_STATES),
     ("backups", BACKUPS),
@@ -190,7 +156,6 @@ pub const DISK: [(&str, u8); 40] = [
     ("records", RECORDS),
     ("refs", REFS),
     ("retention", RETENTION),
-    ("rule-switch", RULE_SWITCH),
     ("settings", SETTINGS),
     ("ssh-keys", SSH_KEYS),
     ("state-text", STATE_TEXT),

@@ -8,10 +8,6 @@ use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
-/// Says how to restart a node on another machine, whose kernel is unknown.
-pub const REMOTE_RESTART_HINT: &str =
-    "cellfs node restart (before Linux 6.9: cellfs node stop, then start the node again)";
-
 static DETECTED: OnceLock<FuseFeatures> = OnceLock::new();
 
 /// The major and the minor version of Linux.

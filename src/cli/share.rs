@@ -126,10 +126,6 @@ pub(super) fn run(args: &ShareArgs) -> CommandResult<()> {
         &link.created.unreached,
         "the link works on this node, and those machines learn of it when they reconnect",
     );
-    note_members(
-        &link.created.outdated,
-        "the link works on this node, but those machines refuse it until they are upgraded",
-    );
     Ok(())
 }
 

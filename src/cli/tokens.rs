@@ -142,7 +142,6 @@ fn create(args: &NewTokenArgs) -> CommandResult<()> {
     }
     let consequence = "the token works there after they reconnect";
     note_members(&response.unreached, consequence);
-    note_members(&response.outdated, "the token works there after an upgrade");
     if args.show.json {
         let mut value = json!(token);
         value["token"] = json!(response.secret);

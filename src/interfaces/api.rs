@@ -15,7 +15,6 @@ pub(crate) mod form;
 mod hooks;
 mod media_type;
 mod monitoring;
-mod old_nodes;
 mod parameters;
 mod query;
 mod request;
@@ -90,8 +89,7 @@ impl ApiGateway {
             event_streams: Arc::new(Semaphore::new(events::STREAMS_MAX)),
             large_batches: Semaphore::new(batch::LARGE_BATCHES_MAX),
         });
-        let handler = Arc::<Self>::downgrade(&gateway);
-        gateway.files.begin_leading(handler);
+        gateway.files.begin_leading();
         gateway
     }
 

@@ -41,7 +41,6 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::compression::CompressionEffort;
 use cellfs_base::config::TcpProxy;
-use cellfs_base::format::MergeRules;
 use cellfs_base::id::NodeId;
 use cellfs_base::local_wait;
 use cellfs_base::rate_limits::RateLimits;
@@ -60,7 +59,7 @@ use self::core::PeerContext;
 use self::events::PeerEventSender;
 use self::joining::verifier_sync;
 use self::links::link::{LinkRequestKind, PeerLink};
-use self::links::{bulk_serve, demand, dial, merge_rules};
+use self::links::{bulk_serve, demand, dial};
 use self::membership::membership_log::MemberStatus;
 use self::membership::{members, revocation_exchange, statement_relay};
 use self::routing::{forwarding, nearby, port_mapping};
@@ -122,7 +121,7 @@ impl PeerNetwork {
         let transport = transport.with_proxy(config.reach.tcp_proxy.clone());
         let (events, from) = PeerEventSender::new();
         let core = Arc::new(PeerContext::new(config, cell, transport, handler, events)?);
-        // Tickets that the first release issued have no verifier yet.
+        // A stored ticket may lack its verifier.
         let now_s = clock::now_ms() / 1000;
         let unused = core.invites.lock().await.unused_terms(core.me, now_s);
         verifier_sync::add_own(&core, unused).await;
@@ -223,41 +222,6 @@ impl PeerNetwork {
             .collect()
     }
 
-    /// Returns whether a connected member can compress and resume transfers. Release 0.1.0 cannot.
-    #[must_use]
-    pub fn can_resume(&self, peer: NodeId) -> bool {
-        let link = self.core.link(peer);
-        link.map_or_else(
-            || self.core.demand.is_available(peer),
-            |link| link.can_resume,
-        )
-    }
-
-    /// Returns whether a member can send a long history in slices. In a large cell, this may dial the member.
-    pub async fn can_slice(&self, peer: NodeId) -> bool {
-        let link = demand::reach(&self.core, peer).await;
-        link.is_some_and(|link| link.can_slice)
-    }
-
-    /// Returns whether a member has a link, and knows neither ordered directories nor limits of volumes.
-    #[must_use]
-    pub fn is_linked_to_older_release(&self, peer: NodeId) -> bool {
-        self.core
-            .link(peer)
-            .is_some_and(|link| !link.knows_ordering)
-    }
-
-    /// Returns the latest merge rules that a member knew at its last handshake with this process.
-    #[must_use]
-    pub fn rules_known_to(&self, peer: NodeId) -> Option<MergeRules> {
-        lock(&self.core.knows_rules).get(&peer).copied()
-    }
-
-    /// Ends the links to members that are too old. Called once the cell has switched its merge rules.
-    pub fn end_links_to_old_rules(&self) {
-        merge_rules::end_old_links(&self.core);
-    }
-
     /// Returns how hard to compress for a member, by the present speed of the link.
     #[must_use]
     pub fn compression_effort(&self, peer: NodeId) -> CompressionEffort {
@@ -277,7 +241,7 @@ impl PeerNetwork {
                 .conn
                 .rtt()
                 .is_some_and(|time| time <= NEARBY_ROUND_TRIP_MAX);
-            link.takes_packed && is_near && link.throttle.limit(Direction::Upload).is_none()
+            is_near && link.throttle.limit(Direction::Upload).is_none()
         });
         match self.compression_effort(peer) {
             CompressionEffort::Low | CompressionEffort::Medium if is_nearby => {

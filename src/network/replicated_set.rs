@@ -54,7 +54,7 @@ pub trait ReplicatedSet {
 
 /// A running node's side of a replicated set.
 pub trait SetReplica: Sync {
-    /// The gossip key of the digest. A release without the set lacks the key.
+    /// The gossip key of the digest.
     const GOSSIP_KEY: &'static str;
     /// The timing of this set's offers.
     const PACE: OfferPace;

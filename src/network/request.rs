@@ -5,7 +5,8 @@
 //! If more than one value follows the request, [`PeerNetwork::open`] and
 //! [`RequestTable::serve_streams`] hand over the streams after the request.
 //!
-//! Each request has a stream of its own, and begins with a frame whose prefix is its kind.
+//! Each request has a stream of its own, and begins with a frame whose prefix is its kind. The answer
+//! is any number of heartbeats, a byte that tells a value from a [`RequestRefusal`], and that value or refusal.
 //!
 //! Invariants: a request or an answer above its limit is not read. A timeout limits the silence of the
 //! other side, never the duration. Threads: the runtime.
@@ -24,13 +25,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 
-use self::kind::AnswerFraming;
 pub use self::kind::RequestKind;
 pub use self::table::RequestTable;
 use cellfs_base::id::NodeId;
 use cellfs_base::limit::VOLUME_NAME_BYTES_MAX;
 
-use self::table::{ANSWER_FOLLOWS, STILL_WORKING};
+use self::table::{ANSWER_FOLLOWS, REFUSAL_BYTES_MAX, REFUSAL_FOLLOWS, STILL_WORKING};
 use crate::frame;
 use crate::peers::{PeerNetwork, PeerSilent, RecvStream, SendStream, limit_silence};
 
@@ -39,8 +39,7 @@ pub const NAME_BYTES_MAX: usize = 1 + VOLUME_NAME_BYTES_MAX;
 /// The limit of a request with a list that has no limit of its own, such as the heads of a volume.
 pub const LIST_BYTES_MAX: usize = 1 << 20;
 
-/// A request to a member. Its postcard encoding is the body of the request, so a released type cannot
-/// gain fields.
+/// A request to a member. Its postcard encoding is the body of the request.
 pub trait PeerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The answer, or [`RequestStreams`] if the two sides go on by themselves.
     type Answer;
@@ -60,7 +59,6 @@ pub trait PeerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
 /// The constants of a [`PeerRequest`] that its caller needs.
 #[derive(Clone, Copy)]
 struct RequestTerms {
-    kind: RequestKind,
     timeout: Duration,
     answer_bytes_max: usize,
 }
@@ -68,7 +66,6 @@ struct RequestTerms {
 impl RequestTerms {
     fn of<R: PeerRequest>() -> Self {
         Self {
-            kind: R::KIND,
             timeout: R::TIMEOUT,
             answer_bytes_max: R::ANSWER_BYTES_MAX,
         }
@@ -84,7 +81,7 @@ pub struct RequestStreams {
     pub from: RecvStream,
 }
 
-/// A value that travels as JSON text, so that it can gain fields in later releases.
+/// A value that travels as JSON text, because postcard cannot encode a type that leaves out fields.
 #[derive(Debug)]
 pub struct JsonText<T>(pub T);
 
@@ -101,15 +98,29 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for JsonText<T> {
     }
 }
 
+/// Why a member that has got a request gives no answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum RequestRefusal {
+    /// The request has waited in vain for one of the [`PeerRequest::SERVED_MAX`] turns.
+    #[error("the member is busy")]
+    Busy,
+    /// The handler has failed, for this reason.
+    #[error("the member has failed: {0}")]
+    Failed(String),
+}
+
 /// Why a request got no answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The member has no link, or the link has ended.
     #[error("the member is not connected")]
     Unreachable,
-    /// The member has reset the stream: it does not know the kind, or cannot serve the request.
-    #[error("the member refuses the request; it may run an older release")]
-    Refused,
+    /// The member has said why it gives no answer.
+    #[error(transparent)]
+    Refused(RequestRefusal),
+    /// The member has reset the stream: it is stopping, cannot read the request, or has failed in the middle of a stream.
+    #[error("the member has broken the request off")]
+    Aborted,
     /// The member has a link, but has sent nothing for [`PeerRequest::TIMEOUT`].
     #[error("the member does not answer")]
     Silent,
@@ -128,7 +139,7 @@ impl From<io::Error> for RequestError {
     fn from(error: io::Error) -> Self {
         // The list of links can lag behind the end of a connection, so only the stream knows.
         match error.kind() {
-            io::ErrorKind::ConnectionReset => Self::Refused,
+            io::ErrorKind::ConnectionReset => Self::Aborted,
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Self::Malformed,
             _ => Self::Unreachable,
         }
@@ -168,7 +179,7 @@ impl PeerNetwork {
             let streams = self.open_encoded(peer, terms.timeout, request).await?;
             let RequestStreams { mut to, mut from } = streams;
             to.finish();
-            Ok(read_answer(terms, &mut from).await?)
+            read_answer(terms, &mut from).await
         };
         // One limit covers both directions, so the answer is due only once the request can have arrived.
         Box::pin(async move { limit_silence(terms.timeout, exchange).await? })
@@ -237,22 +248,18 @@ pub(crate) fn encode_request<R: PeerRequest>(request: &R) -> Result<Vec<u8>, Req
 async fn read_answer(
     terms: RequestTerms,
     from: &mut (impl AsyncRead + Unpin),
-) -> io::Result<Vec<u8>> {
-    match terms.kind.framing() {
-        AnswerFraming::Bare => {}
-        AnswerFraming::WithLength => {
-            let len = from.read_u32_le().await? as usize;
-            return frame::read_bytes(from, len, terms.answer_bytes_max).await;
-        }
-        AnswerFraming::AfterHeartbeats => loop {
-            match from.read_u8().await? {
-                STILL_WORKING => {}
-                ANSWER_FOLLOWS => break,
-                _ => return Err(frame::malformed("the heartbeat is malformed")),
+) -> Result<Vec<u8>, RequestError> {
+    loop {
+        match from.read_u8().await? {
+            STILL_WORKING => {}
+            ANSWER_FOLLOWS => return Ok(frame::read_rest(from, terms.answer_bytes_max).await?),
+            REFUSAL_FOLLOWS => {
+                let refusal = frame::read_rest(from, REFUSAL_BYTES_MAX).await?;
+                return Err(RequestError::Refused(frame::decode_body(&[], &refusal)?));
             }
-        },
+            _ => return Err(RequestError::Malformed),
+        }
     }
-    frame::read_rest(from, terms.answer_bytes_max).await
 }
 
 #[cfg(any(test, feature = "test-kit"))]

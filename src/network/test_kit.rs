@@ -50,15 +50,23 @@ impl TestMember {
 
     /// Adds a member to the cell, and waits for the link between the two.
     pub async fn admit(&self, handler: impl PeerRequestHandler) -> Self {
+        Self::join(&self.peers, handler).await
+    }
+
+    /// Like [`Self::admit`], for the cell of any network.
+    pub async fn join(host: &PeerNetwork, handler: impl PeerRequestHandler) -> Self {
         let dir = TempDir::new().unwrap();
         let config = loopback_config(&dir, "joiner");
-        let ticket = self.peers.invite(1, Duration::from_secs(3600)).await;
+        let ticket = host.invite(1, Duration::from_secs(3600)).await;
         let ticket = ticket.unwrap().to_string();
         let cell = CellMembership::join_with_ticket(&config, &ticket).await;
         let joiner = Self::start(dir, config, cell.unwrap(), handler).await;
         // Gossip has crossed the link, so both ends have registered it.
-        let knows = |a: &Self, b: &Self| a.peers.has_state(b.id());
-        wait_until("a link", || knows(self, &joiner) && knows(&joiner, self)).await;
+        let knows = |a: &PeerNetwork, b: &PeerNetwork| a.has_state(b.node());
+        wait_until("a link", || {
+            knows(host, &joiner.peers) && knows(&joiner.peers, host)
+        })
+        .await;
         joiner
     }
 

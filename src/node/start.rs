@@ -169,16 +169,6 @@ async fn serve(
         inherited_volumes: inherited.volumes,
     })?;
     config.jobs = services.cell.jobs.clone();
-    config.refuses_first_release = services.retention.pruner.state.has_removals.clone();
-    config.cell_rules = services.rule_switch.state.rules.clone();
-    services.replicas.ordering.group.refuse_old_releases();
-    config.needs_ordering = services
-        .replicas
-        .ordering
-        .group
-        .state
-        .refuses_old_releases
-        .clone();
     let node = Arc::new(NodeInner {
         services,
         folders,

@@ -39,7 +39,8 @@ mod tests;
 mod upload;
 
 use std::fmt;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tempfile::NamedTempFile;
@@ -47,12 +48,10 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use self::backend::FilesBackend;
-pub use self::call::{ClientCredentials, FilesCall, OldLeader};
+pub use self::call::{ClientCredentials, FilesCall};
 pub use self::error::{BATCH_CHANGES_MAX, CONTENT_BYTES_MAX, FilesError, FilesResult};
 pub use self::guest::{GuestEntry, GuestUploads};
-pub use self::leader::OldSenderHandler;
 use self::link::ForwardedOperation;
-pub use self::link::LeaderStream;
 use self::operation::{FilesSubject, WritePart};
 pub use self::operation::{PathContents, ReadTarget, StoredContent, WriteOperation, WriteReceipt};
 pub(crate) use self::store::FilesStore;
@@ -78,7 +77,7 @@ pub struct Files {
     backend: Box<dyn FilesBackend>,
     upload_slots: Semaphore,
     /// Set when the gateways start. Until then, this node does not lead.
-    old_senders: OnceLock<Weak<dyn OldSenderHandler>>,
+    may_lead: AtomicBool,
 }
 
 impl fmt::Debug for Files {
@@ -96,7 +95,7 @@ impl Files {
         Self {
             backend: Box::new(backend),
             upload_slots: Semaphore::new(error::uploads_max()),
-            old_senders: OnceLock::new(),
+            may_lead: AtomicBool::new(false),
         }
     }
 
@@ -226,7 +225,7 @@ impl Files {
         }
         let subject = FilesSubject::Path(&path);
         let grant = self.admit_read(call, subject).await?;
-        match self.find_leader(call, &grant, &[subject], None).await? {
+        match self.find_leader(call, &grant, &[subject]).await? {
             Some(mut leader) => {
                 let operation = ForwardedOperation::Stat(path, at).within(&grant);
                 leader.ask(call, operation, &[]).await
@@ -268,7 +267,7 @@ impl Files {
         target: ReadTarget,
     ) -> FilesResult<PathContents> {
         let subject = target.subject();
-        match self.find_leader(call, grant, &[subject], None).await? {
+        match self.find_leader(call, grant, &[subject]).await? {
             Some(leader) => Box::pin(leader.read(call, grant, target)).await,
             None => {
                 self.prepare_to_lead(&call.volume, call.demand, subject)
@@ -347,7 +346,7 @@ impl Files {
             _ => self.backend.measure_room(&call.volume, &[], None).await?,
         };
         room.take(source.stated_len().unwrap_or(0))?;
-        let mut bodies = self.receive_all(&call.volume, room, &parts, source).await?;
+        let bodies = self.receive_all(&call.volume, room, &parts, source).await?;
         for (part, body) in parts.iter().zip(&bodies).filter(|_| call.needs_approval) {
             let proposal = part.proposal(&call.volume, &grant.name);
             let body = part.has_content.then_some(body);
@@ -357,10 +356,7 @@ impl Files {
         let grant = self.check_write_scope(call, &parts)?;
         let leader = match lease {
             Some(lease) => self.find_holder(call, &grant, lease).await?,
-            None => {
-                self.find_leader(call, &grant, &subjects, bodies.first_mut())
-                    .await?
-            }
+            None => self.find_leader(call, &grant, &subjects).await?,
         };
         if let Some(mut leader) = leader {
             let sent = parts.iter().zip(bodies);

@@ -83,8 +83,6 @@ pub struct HealthService {
     pub(crate) folders: Arc<dyn MountedFolders>,
     pub(crate) ordering: Arc<OrderingService>,
     pub(crate) jobs: Jobs,
-    pub(crate) rule_switch: Arc<crate::rule_switch::RuleSwitchService>,
-    pub(crate) link_targets: Arc<crate::link_targets::LinkTargetService>,
     pub(crate) departure: Arc<departure::DepartureCheck>,
     /// Set by the HTTP port if it has TLS.
     pub certificate: Arc<Mutex<CertificateState>>,

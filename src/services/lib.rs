@@ -14,7 +14,6 @@ pub mod history;
 pub mod link_targets;
 pub mod mirrors;
 pub mod retention;
-pub mod rule_switch;
 pub mod space;
 #[cfg(test)]
 mod state_tests;

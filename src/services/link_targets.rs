@@ -1,4 +1,4 @@
-//! Binds the links of older releases to their targets, and stores the end of a link whose target is gone.
+//! Binds the links that lack a target, and stores the end of a link whose target is gone.
 //!
 //! A link shows nothing from the commit on that removes its target, without this job. The stored end keeps it so if a
 //! concurrent save brings the target back, and tells the nodes that lack the volume.
@@ -10,14 +10,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cellfs_base::access::LinkTarget;
-use cellfs_base::format::MergeRules;
 use cellfs_base::jobs;
 use cellfs_control::failure::CommandResult;
 
 use crate::blocking::Blocking;
 use crate::members::MemberService;
 use crate::replication::ReplicationService;
-use crate::rule_switch::RuleSwitchService;
 use crate::settings::SettingsService;
 use crate::tokens::TokenService;
 use crate::tokens::bindings::{LinkFinding, TargetPresence};
@@ -35,7 +33,6 @@ pub struct LinkTargetService {
     pub(crate) settings: Arc<SettingsService>,
     pub(crate) tokens: Arc<TokenService>,
     pub(crate) replication: Arc<ReplicationService>,
-    pub(crate) rule_switch: Arc<RuleSwitchService>,
 }
 
 cellfs_base::opaque_debug!(LinkTargetService);
@@ -50,7 +47,7 @@ fn propose(
         (_, TargetPresence::Unknown)
         | (Some(LinkTarget::Tenures(_)), TargetPresence::Present(_)) => None,
         (Some(LinkTarget::Tenures(_)), TargetPresence::Gone) => Some((LinkFinding::Ended, ABSENCE)),
-        // The cell may have older releases, which accept such a setting only from an administrator.
+        // Only an administrator may choose what a link shows.
         _ if !is_administrator => None,
         (Some(_), TargetPresence::Gone) => Some((LinkFinding::Ended, ABSENCE)),
         // Until then, the link would show any new file of that name.
@@ -129,18 +126,6 @@ impl LinkTargetService {
         let mut volume = link.grant.volume.iter();
         volume.all(|volume| self.replication.behind(volume) == 0)
             && (link.binding.target.is_some() || !is_creator_away)
-    }
-
-    /// Warns of the links that may show a later file of their name.
-    pub(crate) fn describe_links_by_name(&self) -> Option<String> {
-        if self.rule_switch.rules() >= MergeRules::V4 || self.tokens.list_open_links().is_empty() {
-            return None;
-        }
-        let names = self.rule_switch.list_old_members().behind.join(", ");
-        (!names.is_empty()).then(|| format!(
-            "these members are too old to end a link with its file, and show guests any later file of that name: {names}; \
-             upgrade cellfs there, or revoke the links that `cellfs token list` shows"
-        ))
     }
 }
 

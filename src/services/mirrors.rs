@@ -57,8 +57,6 @@ pub(crate) use self::task::run;
 const MIRRORS_MAX: usize = 64;
 const SECRET_BYTES_MAX: usize = 1024;
 const INTERVAL_S_MAX: u64 = 30 * 86_400;
-/// The value of [`ABLE_KEY`] on nodes whose cuts stop at mirrors. Release 0.1.0 gossips `1`.
-const STOPS_CUTS: &str = "2";
 
 /// Keeps the cell's mirrors, and runs the mirrors for which this node is the worker.
 pub struct MirrorService {

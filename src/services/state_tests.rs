@@ -90,7 +90,6 @@ fn the_states_of_a_node_of_the_layout_keep_their_words() {
         (LayoutNodeState::Away, "away"),
         (LayoutNodeState::Lost, "lost"),
         (LayoutNodeState::ReadOnly, "read-only"),
-        (LayoutNodeState::Old, "old"),
         (LayoutNodeState::Unknown(LATER_WORD.to_owned()), LATER_WORD),
     ]);
 }

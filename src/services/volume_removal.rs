@@ -396,7 +396,6 @@ impl VolumeRemover {
                 CommandError::failed(what).hint("remove the mirror first: cellfs mirror remove")
             );
         }
-        self.volumes.require_current_members("remove a volume")?;
         ContentDisk(&self.options.state).require_presence()?;
         self.volumes.make_room().await?;
         let measure = self.blocking(move |this| {

@@ -64,7 +64,6 @@ use crate::retention::purge::PurgeService;
 use crate::retention::purge::erase::PurgeEraser;
 use crate::retention::purge::progress::PurgeTracker;
 use crate::retention::survey::ContentSurveyor;
-use crate::rule_switch::{RuleSwitchService, SwitchState};
 use crate::space::SpaceService;
 use crate::uploads::UploadService;
 use crate::volume_removal::VolumeRemover;
@@ -101,8 +100,6 @@ pub struct Services {
     conversion: Arc<ConversionService>,
     /// The volumes as plain files.
     pub checkout: Arc<CheckoutService>,
-    /// The switch to the latest merge rules.
-    pub rule_switch: Arc<RuleSwitchService>,
     link_targets: Arc<LinkTargetService>,
     space: Arc<SpaceService>,
     /// The node's status, health and metrics.
@@ -132,7 +129,6 @@ impl Services {
         })?;
         let promise_book = Arc::new(promise_book);
         let backup_state = BackupState::load(&inputs.options)?;
-        let switch_state = SwitchState::load(&inputs.options, inputs.cell);
         let (queue, replicator) = mpsc::channel(replication::QUEUE_CAPACITY);
 
         let services = Arc::new_cyclic(|me: &Weak<Self>| {
@@ -190,7 +186,7 @@ impl Services {
             let backups = service!(BackupService [
                 options, members, volumes, inventory, keep, scrub, replication, transfers, rules] state: backup_state);
             let presence = service!(PresenceTracker [
-                options, members, volumes
+                 members, volumes
             ] ledger: LedgerStore::open(dir.join("retention")));
             let clocks = service!(ClockWatch [members, volumes] skews: Default::default());
             let surveyor = service!(ContentSurveyor [
@@ -201,7 +197,7 @@ impl Services {
                 clocks, surveyor
             ] pass: Default::default());
             let inquiry = service!(CutInquiry [
-                members, volumes, inventory, mirrors, presence, clocks
+                members, volumes, inventory, mirrors, clocks
             ] reviews: Default::default());
             let eraser = service!(PurgeEraser [
                 objects, inventory, placement, transfers, surveyor
@@ -215,14 +211,14 @@ impl Services {
             let tracker = service!(PurgeTracker [
                 stop, members, volumes, eraser, pruner, uploads, backups]);
             let purges = service!(PurgeService [
-                members, volumes, objects, replication, mirrors, presence, eraser, pruner, tracker, uploads
+                options, members, volumes, objects, replication, mirrors, eraser, pruner, tracker, uploads
             ]);
             let retention = service!(RetentionService [
                 members, volumes, inventory, presence, clocks, surveyor, expiry, inquiry, pruner,
                 cutter, tracker, purges
             ]);
 
-            let holdings = service!(HoldingFinder [members, roles, volumes, objects, promises]);
+            let holdings = service!(HoldingFinder [members, roles, volumes, objects]);
             let survivors = service!(SurvivorFinder [members, objects, inventory, keep, surveyor]);
             let taker = service!(ContentTaker [
                 members, roles, volumes, objects, placement, scrub, replication, transfers,
@@ -265,19 +261,16 @@ impl Services {
             let checkout = service!(CheckoutService [
                 options, stop, members, volumes, events, settings, replication, levels
             ] failures: Default::default());
-            let rule_switch = service!(RuleSwitchService [
-                options, members, volumes, promise_book
-            ] state: switch_state);
             let link_targets = service!(LinkTargetService [
-                members, settings, tokens, replication, rule_switch
+                members, settings, tokens, replication
             ]);
             let space = service!(SpaceService [
                 options, volumes, folders, inventory, backups
             ] caches: Default::default());
             let health = service!(HealthService [
                 options, members, roles, volumes, events, placement, scrub, replication, mirrors,
-                clocks, availability, checkout, transfers, folders, ordering, jobs, rule_switch, uploads,
-                backups, rescue, link_targets] departure: DepartureCheck::new(losses), certificate: Default::default());
+                clocks, availability, checkout, transfers, folders, ordering, jobs, uploads,
+                backups, rescue] departure: DepartureCheck::new(losses), certificate: Default::default());
             Self {
                 cell,
                 replicas,
@@ -294,7 +287,6 @@ impl Services {
                 adoption,
                 conversion,
                 checkout,
-                rule_switch,
                 link_targets,
                 space,
                 health,
@@ -353,7 +345,6 @@ impl Services {
             has_run: false,
         };
         let transfers = self.replicas.start(&self.cell, peers.clone(), inputs)?;
-        self.rule_switch.connect(&peers)?;
         self.cell.start(&peers)?;
         Ok(transfers)
     }
@@ -369,9 +360,6 @@ impl Services {
         self.backups.start(&self.cell.jobs);
         self.handover.start(&self.cell.jobs);
         self.retention.start(&self.cell.jobs);
-        self.cell
-            .jobs
-            .spawn_for("merge-rules", &self.rule_switch, RuleSwitchService::run);
         self.cell
             .jobs
             .spawn_for("link-targets", &self.link_targets, LinkTargetService::run);
@@ -439,9 +427,6 @@ impl VolumeWiring for Services {
             .remover()
             .set_purge_authors(self.cell.members.list_purge_authors());
         volume.set_disk_reserve(self.cell.volumes.reserve.clone());
-        volume
-            .store()
-            .follow_switch(self.rule_switch.state.rules.clone());
         let mut prepared = self.replicas.ordering.attach(&volume);
         // The commit comes before the volume can admit any head.
         if prepared.is_ok() && self.rescue.is_due() {

@@ -288,6 +288,8 @@ pub struct Volume {
     recovery_deferred: AtomicBool,
     /// Set on a read-only member; see [`rules::read_only`].
     refuses_commits: AtomicBool,
+    /// Set by [`Self::adopt_latest_rules`].
+    adopts_latest_rules: AtomicBool,
     /// Set while the node hands its last writes over; see [`Volume::set_sealed`].
     is_sealed: AtomicBool,
     /// The mounts whose folders are being replaced by plain files.
@@ -412,6 +414,7 @@ impl Volume {
             deferred_recovery: Mutex::default(),
             recovery_deferred: AtomicBool::new(false),
             refuses_commits: AtomicBool::new(false),
+            adopts_latest_rules: AtomicBool::new(false),
             is_sealed: AtomicBool::new(false),
             write_stops: Default::default(),
         });

@@ -177,7 +177,7 @@ pub(crate) fn status_of(error: &FilesError) -> StatusCode {
         }
         E::Lease(_) => StatusCode::SERVICE_UNAVAILABLE,
         E::TooManyUploads | E::ShortOfMemory => StatusCode::TOO_MANY_REQUESTS,
-        E::LeaderLost(_) | E::LeaderTooOld => StatusCode::BAD_GATEWAY,
+        E::LeaderLost(_) => StatusCode::BAD_GATEWAY,
         E::NodeGoing(_) | E::Purging(_) | E::NotReceived(_) | E::ObjectUnavailable(_) => {
             StatusCode::SERVICE_UNAVAILABLE
         }
@@ -221,7 +221,6 @@ fn hint_for(error: &FilesError) -> String {
         E::BreaksOrder(_) => "`cellfs order` lists the ordered directories",
         E::Limit(refusal) => refusal.hint(),
         E::ReusedRequestId => "give each request an Idempotency-Key of its own",
-        E::LeaderTooOld => "upgrade the leader, or choose another level",
         E::LeaderLost(_) | E::LeaderSilent => {
             "the leader may or may not have applied the request; repeating is safe"
         }

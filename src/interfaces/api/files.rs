@@ -17,7 +17,7 @@ use super::parameters::{
     parse_address, parse_change, parse_demand, parse_id, parse_listing, parse_write_conditions,
 };
 use super::request::ApiRequest;
-use super::{ApiGateway, ApiResponse, old_nodes};
+use super::{ApiGateway, ApiResponse};
 use crate::http;
 
 /// What a request asks of the service.
@@ -135,9 +135,6 @@ impl ApiGateway {
                     .map_err(|error| request.explain(error))
             }
         };
-        if let Some(leader) = call.old_leader {
-            return Box::pin(old_nodes::pass_on(&request.head, leader)).await;
-        }
 
         let mut response = result.unwrap_or_else(ApiError::into_response);
         if let Some(report) = &call.consulted {

@@ -2,12 +2,9 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cellfs_base::config::ReachOptions;
-use cellfs_base::format::{CellRules, MergeRules};
 use cellfs_base::jobs::Jobs;
 use cellfs_base::rate_limits::RateLimits;
 use cellfs_base::thresholds::Thresholds;
@@ -41,10 +38,6 @@ pub struct PeerConfig {
     pub reach: ReachOptions,
     /// The peer protocol version. Differs from [`PROTOCOL_VERSION`] only in tests.
     pub protocol: u16,
-    /// Whether the node tells members that it respects ordered directories. False only in tests.
-    pub knows_ordering: bool,
-    /// The latest merge rules that the node claims to know. Earlier than [`MergeRules::LATEST`] only in tests.
-    pub known_rules: MergeRules,
     /// A cell with more members keeps few links, and gossips with partial digests.
     pub small_cell_members_max: usize,
     /// A link that a large cell has made on demand ends after this much time without use.
@@ -52,12 +45,6 @@ pub struct PeerConfig {
     /// A member with a longer round trip gets no bulk connections, because each idles for a round trip
     /// per request.
     pub bulk_round_trip_max: Duration,
-    /// While set, nodes of the first release are refused and told to upgrade.
-    pub refuses_first_release: Arc<AtomicBool>,
-    /// Set while the cell has ordered directories or limits of volumes, which an older release would ignore.
-    pub needs_ordering: Arc<AtomicBool>,
-    /// The merge rules to which the cell has switched. A member's hello can raise them too.
-    pub cell_rules: Arc<CellRules>,
     /// Supervises the tasks that live as long as the network.
     pub jobs: Jobs,
 }
@@ -78,13 +65,8 @@ impl PeerConfig {
             is_named_cell: false,
             join_dial_timeout: timeouts::DIAL,
             reach: ReachOptions::default(),
-            refuses_first_release: Arc::default(),
-            needs_ordering: Arc::default(),
-            cell_rules: Arc::default(),
             jobs: Jobs::default(),
             protocol: PROTOCOL_VERSION,
-            knows_ordering: true,
-            known_rules: MergeRules::LATEST,
             small_cell_members_max: Thresholds::current().small_cell_members,
             link_idle_max: Duration::from_secs(30),
             bulk_round_trip_max: Duration::from_millis(10),

@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cellfs_base::format::MergeRules;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
@@ -68,8 +67,6 @@ pub(crate) struct PeerContext {
     /// The members that refuse this node because of a revocation that is void here.
     pub(super) misled: Mutex<HashSet<NodeId>>,
     pub(super) clones: Mutex<CloneWatch>,
-    /// The latest merge rules that each member knew at its last handshake.
-    pub(super) knows_rules: Mutex<BTreeMap<NodeId, MergeRules>>,
     pub(crate) pending: Mutex<PendingJoiners>,
     pub(crate) events: PeerEventSender,
     pub(super) handler: Arc<dyn PeerRequestHandler>,
@@ -130,7 +127,6 @@ impl PeerContext {
             refusals: Mutex::default(),
             misled: Mutex::default(),
             clones: Mutex::default(),
-            knows_rules: Mutex::default(),
             pending: Mutex::default(),
             events,
             handler,

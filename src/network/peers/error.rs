@@ -10,14 +10,12 @@ use cellfs_base::id::NodeId;
 use cellfs_control::failure::CommandError;
 use serde::{Deserialize, Serialize};
 
-/// Why a node was refused. Sent over the wire, so the variant order is fixed.
+/// Why a node was refused. Nodes of all protocols read [`Self::Version`], which must stay the first variant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerRefusal {
     /// The nodes speak different versions of the protocol.
-    #[error(
-        "protocol version mismatch: the other node speaks version {theirs}, this one speaks version {ours}; install the same release of cellfs on both"
-    )]
+    #[error("{}", describe_mismatch(*theirs, *ours))]
     Version {
         /// The refusing node's version. The fields are named from the refused node's point of view.
         theirs: u16,
@@ -84,18 +82,11 @@ pub enum PeerRefusal {
     )]
     VoidCertificate,
     /// A message could not be decoded.
-    #[error(
-        "the other node did not understand this one; install the same release of cellfs on both"
-    )]
+    #[error("the other node did not understand this one; check that both run cellfs")]
     Malformed,
     /// The refusing node had an internal error.
     #[error("the other node could not store the admission; look at its log and try again")]
     Internal,
-    /// The refused node has switched to merge rules that a connected member lacks.
-    #[error(
-        "this node uses merge rules that some members of the cell are too old for; upgrade the members that `cellfs status` names on the other node"
-    )]
-    AwaitsUpgrade,
     /// The refusing node has a revocation of the refused node that is contested.
     #[error(
         "the other node has heard that this node was forgotten, from a member that was forgotten itself; run `cellfs status` there, which names the command that settles it"
@@ -109,6 +100,18 @@ pub enum PeerRefusal {
     /// The token is valid but revoked.
     #[error("the ticket was revoked; make a new one with `cellfs invite` on a member")]
     TicketRevoked,
+}
+
+fn describe_mismatch(theirs: u16, ours: u16) -> String {
+    let place = if theirs < ours {
+        "there"
+    } else {
+        "on this machine"
+    };
+    format!(
+        "it speaks peer protocol {theirs}, and this node speaks {ours}; upgrade cellfs {place}. \
+         Until then both nodes work alone, and afterwards they merge their changes"
+    )
 }
 
 /// An error of the peer network.
@@ -220,11 +223,6 @@ pub enum PeersError {
         "this node is a writer, and may change only files; run the command on an administrator (`cellfs node list` shows the roles)"
     )]
     NotAdministrator,
-    /// A member may be too old for writers.
-    #[error(
-        "writers need a cell whose members are all upgraded and have been online since; `cellfs status` names those that are not"
-    )]
-    TooOldForWriters,
     /// A revocation cannot be taken back.
     #[error(
         "{0} cannot be readmitted: that needs a node which only the member that goes now has forgotten; let it join with `--new-identity --join TICKET`"
@@ -252,7 +250,6 @@ impl From<PeersError> for CommandError {
             PeersError::Refused(r) => Self::refused(r),
             PeersError::CellEnded(_)
             | PeersError::ReadOnlyMember
-            | PeersError::TooOldForWriters
             | PeersError::WrongSecret => Self::refused(e),
             PeersError::NotAdministrator => Self::refused(e).hint(
                 "if every administrator is permanently lost, move the writers into a new cell, which keeps the files and their \

@@ -7,5 +7,4 @@ pub(crate) mod demand;
 pub(crate) mod dial;
 pub(crate) mod hello;
 pub(crate) mod link;
-pub(crate) mod merge_rules;
 pub(crate) mod session;

@@ -116,7 +116,7 @@ impl OfferSchedule {
 
     fn is_due(&self, last: &LastOffer, gossiped: Option<&str>, now: Instant) -> bool {
         let differs = gossiped != Some(&self.digest) && now >= self.changed_at + self.pace.settle;
-        // A release without the set gossips no digest, and would refuse every repetition.
+        // A member that gossips no digest yet is still starting, and would refuse every repetition.
         let may_repeat = gossiped.is_some() && now >= last.at + self.pace.retry;
         match last.outcome {
             None => false,

@@ -1,7 +1,6 @@
 //! The bytes that begin the requests between members.
 //!
-//! A kind is never a version counter. A changed encoding takes a free byte, and the old kind stays
-//! served. A node resets the stream of an unknown kind, so the caller can fall back to an older one.
+//! A change of a request or of its answer needs a new `PEER_PROTOCOL`.
 //!
 //! Invariant: no two kinds have the same bytes. The bytes are the discriminants of an enum, so the
 //! compiler refuses a repetition.
@@ -22,12 +21,8 @@ const fn question(kind: u8, index: u8) -> u16 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum RequestKind {
-    /// The git objects behind heads, as a pack.
-    ObjectPack = byte(2),
     /// The stored chunks of some files.
     Availability = byte(3),
-    /// A whole chunk.
-    Chunk = byte(4),
     /// A manifest or a git object, by its content id.
     ContentById = byte(5),
     /// A promise to keep a copy, or the status of a copy.
@@ -40,8 +35,6 @@ pub enum RequestKind {
     PathVersion = question(8, 1),
     /// A page of the object catalog.
     Catalog = question(8, 2),
-    /// An HTTP request for the leader of a path, from or to release 0.1.0.
-    Forward = byte(9),
     /// The commit that a read-only member needs for its git clients.
     Publish = byte(10),
     /// Which of some commits the member has served to git clients.
@@ -82,9 +75,7 @@ pub enum RequestKind {
     Clock = question(31, 0),
     /// The commits that have expired on the member.
     ExpiredCommits = question(31, 1),
-    /// The git objects behind heads, with deltas and compression, from any position.
-    ObjectStream = byte(32),
-    /// The next slice of a long history, or else the same as [`Self::ObjectStream`].
+    /// The git objects behind heads, or their next slice, from any position.
     ObjectSlice = byte(41),
     /// The rest of a chunk, which may be compressed.
     ChunkRest = byte(33),
@@ -104,17 +95,6 @@ pub enum RequestKind {
     Recall = byte(40),
 }
 
-/// How a single value travels back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AnswerFraming {
-    /// The value fills the stream.
-    Bare,
-    /// The value is a frame, which begins with its length.
-    WithLength,
-    /// The member sends zeros while it works. Then a one and the value fill the stream.
-    AfterHeartbeats,
-}
-
 impl RequestKind {
     /// Returns the one or two bytes between the length and the body of a request.
     pub(super) fn prefix(self) -> Vec<u8> {
@@ -122,12 +102,9 @@ impl RequestKind {
         bytes[..prefix_len(bytes[0])].to_vec()
     }
 
-    pub(super) fn framing(self) -> AnswerFraming {
-        match (self as u16).to_be_bytes() {
-            [10 | 12, _] => AnswerFraming::WithLength,
-            [30, _] => AnswerFraming::AfterHeartbeats,
-            _ => AnswerFraming::Bare,
-        }
+    /// Returns whether an answer can take so long that the member sends heartbeats meanwhile.
+    pub(super) fn has_heartbeats(self) -> bool {
+        (self as u16).to_be_bytes()[0] == 30
     }
 }
 

@@ -1,7 +1,7 @@
 //! The serving side of requests: a table from kinds to handlers.
 //!
-//! The table reads and checks a request, waits for its turn, runs the handler and writes the answer. Any
-//! failure resets the stream, which the caller sees as a refusal.
+//! The table reads and checks a request, waits for its turn, runs the handler and writes the answer. The
+//! error of a handler reaches the caller as a [`RequestRefusal`]. Any other failure resets the stream.
 //!
 //! Invariant: no timeout cuts a handler short. Only a handler with heartbeats is dropped, when its caller
 //! has gone. Threads: the runtime, with one task for each request.
@@ -25,18 +25,21 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::Instrument;
 
-use super::kind::{AnswerFraming, RequestKind, prefix_len};
-use super::{PeerRequest, RequestStreams};
+use super::kind::{RequestKind, prefix_len};
+use super::{PeerRequest, RequestRefusal, RequestStreams};
 use crate::frame;
 use crate::peers::{PeerRequestHandler, RecvStream, SendStream, limit_silence};
 
-/// The bytes and the pace of [`AnswerFraming::AfterHeartbeats`].
+/// The bytes with which an answer begins.
 pub(super) const STILL_WORKING: u8 = 0;
 pub(super) const ANSWER_FOLLOWS: u8 = 1;
+pub(super) const REFUSAL_FOLLOWS: u8 = 2;
+/// The reason of a refusal is cut to half of this.
+pub(super) const REFUSAL_BYTES_MAX: usize = 2 << 10;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The future of a handler. It is boxed, so that all kinds share the code around the handler.
-type RequestWork<T> = BoxFuture<'static, io::Result<T>>;
+type RequestWork<T> = BoxFuture<'static, Result<T, RequestRefusal>>;
 
 /// Decodes the body of a request, and returns the work that serves the request.
 type RequestStart =
@@ -53,7 +56,9 @@ impl KindHandler {
     async fn serve(&self, peer: NodeId, len: usize, mut streams: RequestStreams) -> io::Result<()> {
         let body = frame::read_bytes(&mut streams.from, len, self.bytes_max);
         let body = limit_silence(timeouts::TRANSFER, body).await??;
-        (self.start)(peer, &body, streams)?.await
+        (self.start)(peer, &body, streams)?
+            .await
+            .map_err(io::Error::other)
     }
 }
 
@@ -85,7 +90,7 @@ impl RequestTable {
     {
         self.insert(service, move |service, peer, request, streams, turns| {
             let work = answer(service, peer, request).map(|answer| match answer {
-                Ok(answer) => Ok(encode_answer(R::KIND, &answer)),
+                Ok(answer) => Ok(frame::encode_body(&[ANSWER_FOLLOWS], &answer)),
                 Err(error) => Err(to_refusal(error)),
             });
             answer_in_turn(turns, Box::pin(work), streams)
@@ -152,7 +157,7 @@ impl RequestTable {
                 tracing::debug!(target: OPERATION_TARGET, parent: &span, ok = served.is_ok(), "ended");
                 served
             }
-            None => Err(io::Error::other("unknown; the peer may run a newer cellfs")),
+            None => Err(io::Error::other("unknown")),
         };
         served.map_err(|error| io::Error::other(format!("kind {prefix:?}: {error}")))
     }
@@ -189,28 +194,23 @@ struct RequestTurns {
 
 impl RequestTurns {
     /// Runs a handler once fewer than [`PeerRequest::SERVED_MAX`] others run.
-    async fn run<T>(self, work: RequestWork<T>) -> io::Result<T> {
-        let turn = match self.kind.framing() {
-            AnswerFraming::AfterHeartbeats => self.free.acquire().await,
-            // By then the caller has given up, so a longer queue would only pile up useless work.
-            _ => timeout(self.caller_timeout, self.free.acquire()).await?,
+    async fn run<T>(self, work: RequestWork<T>) -> Result<T, RequestRefusal> {
+        let turn = if self.kind.has_heartbeats() {
+            self.free.acquire().await
+        } else {
+            // The refusal must reach the caller before it gives up.
+            let turn = timeout(self.caller_timeout * 9 / 10, self.free.acquire()).await;
+            turn.map_err(|_| RequestRefusal::Busy)?
         };
-        let _turn = turn.map_err(io::Error::other)?;
+        let _turn = turn.map_err(to_refusal)?;
         work.await
     }
 }
 
-fn to_refusal(error: impl Display) -> io::Error {
-    io::Error::other(error.to_string())
-}
-
-/// Encodes an answer in the framing of its kind.
-pub(super) fn encode_answer(kind: RequestKind, answer: &impl Serialize) -> Vec<u8> {
-    match kind.framing() {
-        AnswerFraming::Bare => frame::encode_body(&[], answer),
-        AnswerFraming::WithLength => frame::encode(&[], answer),
-        AnswerFraming::AfterHeartbeats => frame::encode_body(&[ANSWER_FOLLOWS], answer),
-    }
+fn to_refusal(error: impl Display) -> RequestRefusal {
+    let mut reason = error.to_string();
+    reason.truncate(reason.floor_char_boundary(REFUSAL_BYTES_MAX / 2));
+    RequestRefusal::Failed(reason)
 }
 
 fn answer_in_turn(
@@ -220,28 +220,33 @@ fn answer_in_turn(
 ) -> RequestWork<()> {
     Box::pin(async move {
         let RequestStreams { mut to, .. } = streams;
-        write_answer(turns.kind, turns.run(work), &mut to).await?;
+        let written = write_answer(turns.kind, turns.run(work), &mut to).await;
+        written.map_err(to_refusal)?;
         to.finish();
         Ok(())
     })
 }
 
-/// Awaits an encoded answer and writes it, with heartbeats meanwhile if the kind has them.
+/// Awaits an encoded answer and writes it or its refusal, with heartbeats meanwhile if the kind has them.
 pub(super) async fn write_answer(
     kind: RequestKind,
-    work: impl Future<Output = io::Result<Vec<u8>>>,
+    work: impl Future<Output = Result<Vec<u8>, RequestRefusal>>,
     to: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
     let mut work = pin!(work);
-    let bytes = match kind.framing() {
-        AnswerFraming::Bare | AnswerFraming::WithLength => work.await?,
-        AnswerFraming::AfterHeartbeats => loop {
-            if let Ok(answer) = timeout(HEARTBEAT_INTERVAL, &mut work).await {
-                break answer?;
-            }
-            // A caller that has gone fails this write, which ends the work.
-            limit_silence(timeouts::TRANSFER, to.write_all(&[STILL_WORKING])).await??;
-        },
+    let answer = loop {
+        if !kind.has_heartbeats() {
+            break work.await;
+        }
+        if let Ok(answer) = timeout(HEARTBEAT_INTERVAL, &mut work).await {
+            break answer;
+        }
+        // A caller that has gone fails this write, which ends the work.
+        limit_silence(timeouts::TRANSFER, to.write_all(&[STILL_WORKING])).await??;
     };
+    let bytes = answer.unwrap_or_else(|refusal| {
+        tracing::debug!(?kind, %refusal, "refusing a request");
+        frame::encode_body(&[REFUSAL_FOLLOWS], &refusal)
+    });
     limit_silence(timeouts::TRANSFER, to.write_all(&bytes)).await?
 }

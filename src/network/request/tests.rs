@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde::Deserialize;
 use tokio::time::sleep;
 
-use super::table::{encode_answer, write_answer};
+use super::table::write_answer;
 use super::*;
 use crate::test_kit::TestMember;
 
@@ -32,11 +32,10 @@ const IMPATIENT: Duration = Duration::from_secs(1);
 
 test_request!(Bare, Clock, String, PATIENT);
 test_request!(Sibling, ExpiredCommits, String, PATIENT);
-test_request!(WithLength, Claims, String, PATIENT);
 test_request!(WithHeartbeats, Backlog, String, PATIENT);
 test_request!(Hasty, Message, String, IMPATIENT);
 test_request!(Unserved, Consent, String, PATIENT);
-test_request!(Streamed, Forward, RequestStreams, PATIENT);
+test_request!(Streamed, ForwardOperation, RequestStreams, PATIENT);
 // The two ends of an answer that arrives slowly.
 test_request!(Trickled, Publish, String, IMPATIENT);
 test_request!(Trickling, Publish, RequestStreams, PATIENT);
@@ -90,7 +89,7 @@ async fn trickle(
     _: Trickling,
     mut streams: RequestStreams,
 ) -> io::Result<()> {
-    for byte in frame::encode(&[], &"slow but alive") {
+    for byte in frame::encode_body(&[ANSWER_FOLLOWS], &"slow but alive") {
         streams.to.write_all(&[byte]).await?;
         sleep(IMPATIENT / 8).await;
     }
@@ -105,9 +104,6 @@ async fn start() -> (TestMember, TestMember, Arc<Service>) {
     table.serve(&service, |service, _, Sibling(_)| {
         service.obey(double("other"))
     });
-    table.serve(&service, |service, _, WithLength(order)| {
-        service.obey(order)
-    });
     table.serve(&service, |service, _, WithHeartbeats(order)| {
         service.obey(order)
     });
@@ -119,19 +115,17 @@ async fn start() -> (TestMember, TestMember, Arc<Service>) {
 }
 
 #[test]
-fn each_framing_has_its_bytes() {
-    assert_request_bytes(&WithLength(double("a")), &[b"\x0c\0\x01a"]);
+fn a_request_begins_with_one_or_two_bytes() {
+    assert_request_bytes(&Hasty(double("a")), &[b"\x0d\0\x01a"]);
     assert_request_bytes(&Sibling(Order::Hang), &[b"\x1f\x01\x02"]);
     assert_answer_bytes::<Bare>("a".into(), &[b"\x01a"]);
-    assert_answer_bytes::<WithLength>("a".into(), &[b"\x02\0\0\0\x01a"]);
-    assert_answer_bytes::<WithHeartbeats>("a".into(), &[b"\x01\x01a"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn heartbeats_go_out_until_the_answer_is_ready() {
     let work = async {
         sleep(Duration::from_secs(10)).await;
-        Ok(encode_answer(WithHeartbeats::KIND, &"a"))
+        Ok(frame::encode_body(&[ANSWER_FOLLOWS], &"a"))
     };
     let mut bytes = Vec::new();
     let write = write_answer(WithHeartbeats::KIND, work, &mut bytes);
@@ -157,7 +151,6 @@ async fn each_request_reaches_its_handler() {
     let to = server.id();
     let twice = Ok("abab".to_owned());
     assert_eq!(peers.call(to, &Bare(double("ab"))).await, twice);
-    assert_eq!(peers.call(to, &WithLength(double("ab"))).await, twice);
     assert_eq!(peers.call(to, &WithHeartbeats(double("ab"))).await, twice);
     let other = peers.call(to, &Sibling(double("ab"))).await;
     assert_eq!(other.unwrap(), "otherother");
@@ -176,9 +169,10 @@ async fn failures_are_told_apart() {
     let stranger = peers.call(NodeId([1; 32]), &Bare(double("a"))).await;
     assert_eq!(stranger, Err(RequestError::Unreachable));
     let unknown = peers.call(to, &Unserved(double("a"))).await;
-    assert_eq!(unknown, Err(RequestError::Refused));
+    assert_eq!(unknown, Err(RequestError::Aborted));
     let failed = peers.call(to, &Bare(Order::Fail)).await;
-    assert_eq!(failed, Err(RequestError::Refused));
+    let reason = RequestRefusal::Failed("as ordered".to_owned());
+    assert_eq!(failed, Err(RequestError::Refused(reason)));
     let hanging = peers.call(to, &Hasty(Order::Hang)).await;
     assert_eq!(hanging, Err(RequestError::Silent));
     let cut_link = async {
@@ -207,16 +201,15 @@ async fn limits_hold_on_both_sides() {
     // The longest request is served, but its answer has two bytes too many.
     let longest = || double("12345678");
     assert_eq!(peers.call(to, &Bare(longest())).await, malformed);
-    assert_eq!(peers.call(to, &WithLength(longest())).await, malformed);
     assert!(peers.call(to, &Bare(double("1234567"))).await.is_ok());
-    assert_eq!(service.begun.load(Ordering::SeqCst), 3);
+    assert_eq!(service.begun.load(Ordering::SeqCst), 2);
     // No body follows these beginnings. A member that waited for one would be silent.
-    for bytes in [&b"\x0c\0\0\0\x0c"[..], b"\0\0\0\0\x0c", b"\x01\0\0\0\x1f"] {
+    for bytes in [&b"\x0c\0\0\0\x0d"[..], b"\0\0\0\0\x0d", b"\x01\0\0\0\x1f"] {
         let (mut send, mut receive) = peers.open_stream(to).await.unwrap();
         send.write_all(bytes).await.unwrap();
         let read = limit_silence(Duration::from_secs(8), receive.read_u8()).await;
         let error = RequestError::from(read.unwrap().unwrap_err());
-        assert_eq!(error, RequestError::Refused, "{bytes:?}");
+        assert_eq!(error, RequestError::Aborted, "{bytes:?}");
     }
 }
 

@@ -32,7 +32,7 @@ use crate::replicator::exchange::oid_to_bytes;
 use crate::request::{PeerRequest, RequestStreams};
 use crate::transfer::scheduler::{ChunkFailure, ChunkTask, DownloadId, RequestClass};
 use crate::transfer::wire::{
-    AvailabilityQuery, ChunkRequest, ChunkRestRequest, availability_bytes_max, read_availability,
+    AvailabilityQuery, ChunkRequest, availability_bytes_max, read_availability,
 };
 
 /// Buffer size for hashing a file.
@@ -188,23 +188,18 @@ async fn request_chunk(
     bases: &[ChunkRef],
 ) -> Result<ReceivedChunk, ChunkFailure> {
     let peers = shared.peers.get().ok_or(ChunkFailure::Interrupted)?;
-    let can_resume = peers.can_resume(of.task.peer);
     let is_urgent = of.class == RequestClass::Urgent;
     let mut route = ChunkRoute::Bulk { is_urgent };
     loop {
         // An interrupted delta leaves an empty beginning, because only a plain chunk can go on.
-        let beginning = response::read_beginning(shared, of, can_resume).await;
+        let beginning = response::read_beginning(shared, of).await;
         let bases = if beginning.is_some() { &[] } else { bases };
         let beginning = beginning.unwrap_or_default();
         let base_ids: Vec<_> = bases.iter().map(|base| base.id).collect();
-        let request = ChunkRequest::new(of.entry.name.0.clone(), of.class, of.chunk.id, &base_ids);
-        let peer = of.task.peer;
-        let answer = match u32::try_from(beginning.len()).ok().filter(|_| can_resume) {
-            Some(offset) => {
-                send_request(peers, peer, route, &ChunkRestRequest(request, offset)).await
-            }
-            None => send_request(peers, peer, route, &request).await,
-        };
+        let mut request =
+            ChunkRequest::new(of.entry.name.0.clone(), of.class, of.chunk.id, &base_ids);
+        request.offset = u32::try_from(beginning.len()).map_err(|_| ChunkFailure::Corrupt)?;
+        let answer = send_request(peers, of.task.peer, route, &request).await;
         let is_bulk = answer.as_ref().is_ok_and(RecvStream::is_bulk);
         let received = match answer {
             Ok(answer) => read_response(shared, of, bases, beginning, answer).await,

@@ -226,7 +226,6 @@ async fn find_receiver(peers: &PeerNetwork, offer: &EarlyChunks) -> Option<NodeI
     let mut nearby = peers.connected();
     nearby.retain(|(_, rtt)| *rtt <= ROUND_TRIP_MAX && !peers.is_large_cell());
     for (peer, _) in nearby.into_iter().take(ASKED_MEMBERS_MAX) {
-        // A release without this request refuses it.
         if send(peers, peer, offer, &[]).await.unwrap_or(false) {
             return Some(peer);
         }

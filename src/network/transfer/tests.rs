@@ -31,7 +31,7 @@ use super::*;
 use crate::peers::{CellMembership, PeerConfig};
 use crate::request::{RequestKind, RequestStreams, RequestTable};
 use crate::test_kit::loopback_config as config;
-use crate::transfer::wire::{ChunkRequest, ChunkRestRequest, DeltaHeader, GIVEN, SPLICED};
+use crate::transfer::wire::{ChunkRequest, DeltaHeader, GIVEN, SPLICED};
 
 const DEADLINE: Duration = Duration::from_secs(180);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -149,7 +149,7 @@ impl TestChunkServer {
     async fn serve_chunk(
         self: Arc<Self>,
         peer: NodeId,
-        ChunkRestRequest(ask, offset): ChunkRestRequest,
+        ask: ChunkRequest,
         mut streams: RequestStreams,
     ) -> std::io::Result<()> {
         let reply = &mut streams.to;
@@ -182,7 +182,7 @@ impl TestChunkServer {
             }
             ServerBehavior::Trickles => {
                 let bytes = self.storage.chunks.read(&ask.chunk()).unwrap().unwrap();
-                let rest = &bytes[offset as usize..];
+                let rest = &bytes[ask.offset as usize..];
                 let _ = reply.write_all(&[GIVEN]).await;
                 for step in rest[..rest.len().min(TRICKLE_BYTES)].chunks(1000) {
                     let _ = reply.write_all(step).await;
@@ -197,7 +197,7 @@ impl TestChunkServer {
             }
         }
         let shared = self.transfers.shared.clone();
-        upload::serve_chunk(shared, peer, ask, Some(offset), streams).await
+        upload::serve_chunk(shared, peer, ask, streams).await
     }
 }
 

@@ -34,8 +34,8 @@ use crate::transfer::scheduler::RequestClass;
 use crate::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
 use crate::transfer::scheduler::upload_queue::{UploadQueue, UploadTicket};
 use crate::transfer::wire::{
-    ABSENT, AvailabilityQuery, BUSY, ChunkRequest, ChunkRestRequest, DeltaHeader, GIVEN, PACKED,
-    SPLICED, write_availability,
+    ABSENT, AvailabilityQuery, BUSY, ChunkRequest, DeltaHeader, GIVEN, PACKED, SPLICED,
+    write_availability,
 };
 
 /// While this many bytes are served in each [`LOAD_PERIOD`], compression would be the limit.
@@ -142,15 +142,7 @@ impl TransferService {
     /// Adds the handlers of the requests for chunks.
     pub fn serve_requests(&self, table: &mut RequestTable) {
         table.serve_streams(&self.shared, serve_availability);
-        table.serve_streams(&self.shared, |shared, peer, ask, streams| {
-            serve_chunk(shared, peer, ask, None, streams)
-        });
-        table.serve_streams(
-            &self.shared,
-            |shared, peer, ChunkRestRequest(ask, offset), streams| {
-                serve_chunk(shared, peer, ask, Some(offset), streams)
-            },
-        );
+        table.serve_streams(&self.shared, serve_chunk);
     }
 }
 
@@ -223,12 +215,11 @@ fn priority(class: RequestClass, ticket: UploadTicket) -> i32 {
     i32::try_from(below).map_or(i32::MIN, |n| -n)
 }
 
-/// Sends a chunk. With an offset, the requester has that many bytes and accepts compression.
+/// Sends what the requester lacks of a chunk.
 pub(super) async fn serve_chunk(
     shared: Arc<TransferContext>,
     peer: NodeId,
     ask: ChunkRequest,
-    offset: Option<u32>,
     RequestStreams { to: mut reply, .. }: RequestStreams,
 ) -> io::Result<()> {
     lock(&shared.uploads.asked_at).insert(peer, Instant::now());
@@ -239,8 +230,7 @@ pub(super) async fn serve_chunk(
         .peers
         .get()
         .map_or(Duration::ZERO, |peers| 60 * peers.gathering_time());
-    let is_limited =
-        class == RequestClass::Background && offset.unwrap_or(0) == 0 && !count_lasts.is_zero();
+    let is_limited = class == RequestClass::Background && ask.offset == 0 && !count_lasts.is_zero();
     let may_send =
         || !is_limited || lock(&shared.uploads.repeats).admit(id, Instant::now(), count_lasts);
     let Some(slot) = shared
@@ -256,7 +246,7 @@ pub(super) async fn serve_chunk(
     let chunks = shared.storage.chunks(&ask.volume);
     let find = move || chunks.and_then(|store| Some((read(&store, &id)?, store)));
     let found = tasks::spawn_blocking(find).await?;
-    let start = offset.unwrap_or(0) as usize;
+    let start = ask.offset as usize;
     let (head, body, skipped) = match found.filter(|(bytes, ..)| start <= bytes.len()) {
         None => (vec![ABSENT], Arc::default(), 0),
         Some((bytes, chunks)) => {
@@ -267,7 +257,7 @@ pub(super) async fn serve_chunk(
                 let len = len_of(&delta)?;
                 let head = DeltaHeader { used, len }.encode();
                 ([&[SPLICED], &head[..]].concat(), Arc::new(delta), 0)
-            } else if let Some(frame) = compress(&shared, peer, offset, &bytes).await? {
+            } else if let Some(frame) = compress(&shared, peer, start, &bytes).await? {
                 let head = len_of(&frame)?.to_le_bytes();
                 ([&[PACKED], &head[..]].concat(), Arc::new(frame), 0)
             } else {
@@ -290,10 +280,10 @@ pub(super) async fn serve_chunk(
 async fn compress(
     shared: &TransferContext,
     peer: NodeId,
-    offset: Option<u32>,
+    start: usize,
     chunk: &Arc<Vec<u8>>,
 ) -> io::Result<Option<Vec<u8>>> {
-    let Some((offset, peers)) = offset.zip(shared.peers.get()) else {
+    let Some(peers) = shared.peers.get() else {
         return Ok(None);
     };
     let effort = peers.compression_effort(peer);
@@ -305,7 +295,7 @@ async fn compress(
     }
     let _permit = shared.splicers.acquire().await.map_err(io::Error::other)?;
     let chunk = chunk.clone();
-    let work = move || effort.compress_if_smaller(chunk.get(offset as usize..)?);
+    let work = move || effort.compress_if_smaller(chunk.get(start..)?);
     Ok(tasks::spawn_blocking(work).await?)
 }
 

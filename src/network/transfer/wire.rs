@@ -5,11 +5,10 @@
 //! | kind | request | response |
 //! |---|---|---|
 //! | 3 | availability: volume, manifest heads | a [`ChunkAvailability`] per file |
-//! | 4 | chunk: volume, class, hash, delta bases | a status byte and a body |
-//! | 33 | the same, and the bytes of the chunk that the requester has | the same, for the rest |
+//! | 33 | chunk: volume, class, hash, delta bases, and the bytes that the requester has | a status byte and a body |
 //!
-//! After [`GIVEN`] the body is the chunk. After [`SPLICED`] the body is a [`DeltaHeader`] and a
-//! delta. After [`PACKED`], which only kind 33 gets, it is a length as `u32` and a zstd frame.
+//! After [`GIVEN`] the body is the rest of the chunk. After [`SPLICED`] the body is a [`DeltaHeader`] and a
+//! delta. After [`PACKED`] it is a length as `u32` and a zstd frame.
 //!
 //! Chunks are requested by hash, so the server needs no manifest. The hash costs 32 bytes for a
 //! chunk of at least 64 KiB. Availability is encoded by chunk index, as a bitmap or as run lengths,
@@ -74,7 +73,7 @@ impl PeerRequest for AvailabilityQuery {
     const SERVED_MAX: usize = 2;
 }
 
-/// Asks for a whole chunk, uncompressed.
+/// Asks for a chunk, which may come compressed or as a delta.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChunkRequest {
     /// The chunk's volume.
@@ -84,24 +83,14 @@ pub(crate) struct ChunkRequest {
     name: [u8; 32],
     /// Delta bases held by the requester.
     bases: Vec<[u8; 32]>,
+    /// The number of bytes at the beginning that the requester has.
+    pub offset: u32,
 }
 
 impl PeerRequest for ChunkRequest {
     type Answer = RequestStreams;
-    const KIND: RequestKind = RequestKind::Chunk;
-    const BYTES_MAX: usize = NAME_BYTES_MAX + 2 + 32 * (1 + BASE_CHUNKS_MAX);
-    const TIMEOUT: Duration = timeouts::TRANSFER;
-}
-
-/// Asks for what follows the given number of bytes in a chunk, which may be compressed. Release 0.1.0
-/// does not know this request.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ChunkRestRequest(pub ChunkRequest, pub u32);
-
-impl PeerRequest for ChunkRestRequest {
-    type Answer = RequestStreams;
     const KIND: RequestKind = RequestKind::ChunkRest;
-    const BYTES_MAX: usize = ChunkRequest::BYTES_MAX + 5;
+    const BYTES_MAX: usize = NAME_BYTES_MAX + 7 + 32 * (1 + BASE_CHUNKS_MAX);
     const TIMEOUT: Duration = timeouts::TRANSFER;
 }
 
@@ -119,6 +108,7 @@ impl ChunkRequest {
             class: class as u8,
             name: chunk.0,
             bases: bases.iter().take(BASE_CHUNKS_MAX).map(|id| id.0).collect(),
+            offset: 0,
         }
     }
 
@@ -343,8 +333,13 @@ mod tests {
             &[ChunkId([9; 32])],
         );
         let body = [&b"\x04cell\x02"[..], &[8; 32], &[1], &[9; 32]].concat();
-        assert_request_bytes(&chunk, &[&[4], &body]);
-        assert_request_bytes(&ChunkRestRequest(chunk, 300), &[&[33], &body, b"\xac\x02"]);
+        assert_request_bytes(
+            &ChunkRequest {
+                offset: 300,
+                ..chunk
+            },
+            &[&[33], &body, b"\xac\x02"],
+        );
         let query = AvailabilityQuery { volume, heads };
         assert_request_bytes(&query, &[b"\x03\x04cell\x01", &[7; 20]]);
     }
@@ -372,8 +367,13 @@ mod tests {
         let most = ChunkRequest::new(longest.clone(), class, id, &[id; 20]);
         assert_eq!((most.class(), most.chunk()), (class, id));
         assert_eq!(most.bases(), [id; BASE_CHUNKS_MAX]);
-        assert!(encode_request(&most).is_ok());
-        assert!(encode_request(&ChunkRestRequest(most, u32::MAX)).is_ok());
+        assert!(
+            encode_request(&ChunkRequest {
+                offset: u32::MAX,
+                ..most
+            })
+            .is_ok()
+        );
         for (files, fits) in [(QUERY_FILES_MAX, true), (QUERY_FILES_MAX + 1, false)] {
             let volume = longest.clone();
             let heads = vec![[1; 20]; files];

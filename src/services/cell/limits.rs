@@ -8,14 +8,13 @@ use cellfs_base::id::VolumeName;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::volume_limits::{LimitRefusal, VolumeLimits};
 use cellfs_control::command;
-use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::failure::CommandResult;
 use cellfs_control::table::CommandTable;
 use cellfs_volume::rules::limits::LimitSource;
 use cellfs_volume::{Volume, VolumeResult};
 use serde::{Deserialize, Serialize};
 
 use crate::blocking::Blocking;
-use crate::members::MemberService;
 use crate::objects::ObjectService;
 use crate::settings::SettingsService;
 use crate::volumes::VolumeService;
@@ -135,7 +134,6 @@ impl LimitSource for SettingLimits {
 
 /// See the module documentation.
 pub struct LimitService {
-    pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) objects: Arc<ObjectService>,
@@ -158,20 +156,6 @@ impl LimitService {
         }));
     }
 
-    /// Fails if a connected member would ignore a limit. An absent member of that kind is refused when it returns.
-    fn require_current_writers(&self) -> CommandResult<()> {
-        let peers = self.members.require_peers()?;
-        let mut old = self.members.others();
-        old.retain(|member| !member.read_only && peers.is_linked_to_older_release(member.node));
-        if old.is_empty() {
-            return Ok(());
-        }
-        let names = Vec::from_iter(old.into_iter().map(|member| member.name)).join(", ");
-        let what =
-            format!("these nodes run an older release, which would ignore the limit: {names}");
-        Err(CommandError::refused(what).hint("upgrade them, and try again"))
-    }
-
     async fn change(self: Arc<Self>, command: LimitsCommand) -> CommandResult<LimitsReport> {
         let volume = self.volumes.require(command.volume)?;
         let [quota_key, protected_key] = setting_keys(volume.name());
@@ -183,7 +167,6 @@ impl LimitService {
             };
             if value.is_some() {
                 self.volumes.refuse_if_removed(volume.name())?;
-                self.require_current_writers()?;
             }
             unconfirmed = self
                 .settings

@@ -38,7 +38,6 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::known_acts::KnownActs;
-use self::state_keys::SETTINGS_KEY;
 
 /// The members that get the same request at once.
 const CALLS_AT_ONCE: usize = 16;
@@ -295,18 +294,6 @@ impl MemberService {
             CommandError::refused("this node is no longer a member of the cell")
                 .hint("run the command on a member"),
         )
-    }
-
-    /// Whether a member is known to run a release without settings and read-only members.
-    pub(crate) fn predates_settings(&self, node: NodeId) -> bool {
-        self.peers()
-            .is_some_and(|p| p.has_state(node) && p.state_value(node, SETTINGS_KEY).is_none())
-    }
-
-    /// Returns whether a member runs release 0.1.0, which knows no questions about content.
-    pub fn predates_inventory(&self, peer: NodeId) -> bool {
-        let mut members = self.current().into_iter();
-        members.any(|member| member.node == peer && member.version.as_deref() == Some("0.1.0"))
     }
 
     /// Returns the free and the total bytes of the disk that takes the content of large files. Blocking.

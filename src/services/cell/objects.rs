@@ -21,7 +21,6 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::cid::Cid;
-use cellfs_base::format::MergeRules;
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::tasks;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -127,12 +126,7 @@ impl ObjectService {
         fate: ObjectFate,
     ) -> CommandResult<CatalogEntry> {
         let name = volume.name().clone();
-        // An older node would take the author for a part of the length.
-        let has_only_new_nodes = self
-            .members
-            .peers()
-            .is_some_and(|peers| peers.cell_rules() >= MergeRules::V3);
-        let author = has_only_new_nodes.then(|| self.members.id());
+        let author = Some(self.members.id());
         let entry =
             self.blocking(move |this| Ok(this.catalog.record(&name, sha256.0, len, fate, author)));
         let entry = entry.await?.map_err(while_adding)?;

@@ -24,7 +24,7 @@ use self::tags::NodeTags;
 use crate::members::MemberService;
 use crate::settings::SettingsService;
 
-/// The gossip key of a node's facts. Releases without layouts lack the key.
+/// The gossip key of a node's facts.
 pub const FACTS_KEY: &str = "layout";
 /// The key of the cell's number of copies.
 pub const COPIES_SETTING: &str = "layout/copies";
@@ -55,7 +55,7 @@ pub fn node_setting(field: &str, node: NodeId) -> String {
     format!("layout/{field}/{node}")
 }
 
-/// What a node says of itself. JSON, so that later releases can add fields.
+/// What a node says of itself. JSON, because the settings store it too.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeFacts {
@@ -160,9 +160,7 @@ impl RoleService {
         };
         match gossiped {
             Some(text) => serde_json::from_str(&text).ok(),
-            None => self
-                .stored_facts(node)
-                .filter(|_| !self.predates_layouts(node)),
+            None => self.stored_facts(node),
         }
     }
 
@@ -187,15 +185,5 @@ impl RoleService {
                 .await?;
         }
         Ok(())
-    }
-
-    /// Returns whether a member is known to run a release without layouts.
-    pub fn predates_layouts(&self, node: NodeId) -> bool {
-        let has = |key| {
-            self.members
-                .peers()
-                .is_some_and(|peers| peers.state_value(node, key).is_some())
-        };
-        node != self.members.id() && has(tags::KEY_KEEPS) && !has(FACTS_KEY)
     }
 }

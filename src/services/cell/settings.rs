@@ -129,14 +129,11 @@ impl SettingsService {
         self.store.current.subscribe()
     }
 
-    /// Returns whether this node has got the settings of a member in this run, or the member has none.
+    /// Returns whether this node has got the settings of a member  in this run.
     pub fn has_arrived_from(&self, member: NodeId) -> bool {
         let peers = self.members.peers();
         let theirs = peers.and_then(|peers| peers.state_value(member, SETTINGS_KEY));
-        let is_equal = theirs.map_or_else(
-            || self.members.predates_inventory(member),
-            |digest| digest == self.current().gossiped_digest(),
-        );
+        let is_equal = theirs.is_some_and(|digest| digest == self.current().gossiped_digest());
         // The settings stay different if one of the two refuses an entry.
         is_equal || lock(&self.store.senders).contains(&member)
     }

@@ -316,6 +316,7 @@ impl VolumeService {
         if self.members.is_read_only {
             v.refuse_commits();
         }
+        v.adopt_latest_rules();
 
         let exe = std::env::current_exe()?;
         if let Err(e) = git_setup::configure(v.repo().path(), &exe) {

@@ -170,7 +170,7 @@ impl CellServices {
         let objects = service!(ObjectService [
             members, volumes
         ] catalog, sync: Default::default());
-        let limits = service!(LimitService [members, settings, volumes, objects]);
+        let limits = service!(LimitService [settings, volumes, objects]);
         let inventory = service!(InventoryService [
             settings, objects
         ] state: Default::default());

@@ -1,15 +1,12 @@
 //! Who calls the service, for which volume and at which level, and who has answered.
 
 use std::fmt;
-use std::time::Duration;
 
 use cellfs_base::access::AccessGrant;
 use cellfs_base::consistency::ConsistencyDemand;
 use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::id::{NodeId, VolumeName};
 
-use super::link::LeaderStream;
-use super::upload::ReceivedBody;
 use crate::levels::reports::ReplicaReport;
 
 /// What a client has shown to a gateway.
@@ -62,27 +59,6 @@ pub struct FilesCall {
     pub leader: Option<NodeId>,
     /// The members whose versions a read at a level has seen.
     pub consulted: Option<ReplicaReport>,
-    /// The leader behind [`super::FilesError::LeaderTooOld`].
-    pub old_leader: Option<OldLeader>,
-}
-
-/// A leader of release 0.1.0, which has accepted a call but takes it only as an HTTP request.
-///
-/// The call has passed steps 1 to 6, and the leader repeats them with the grant that the service
-/// has sent. The HTTP gateway can thus finish the call by passing on its client's request.
-pub struct OldLeader {
-    /// The connection to the leader.
-    pub stream: Box<dyn LeaderStream>,
-    /// The content of the first change.
-    pub body: ReceivedBody,
-    /// How long to wait for the answer.
-    pub timeout: Duration,
-}
-
-impl fmt::Debug for OldLeader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OldLeader").finish_non_exhaustive()
-    }
 }
 
 impl FilesCall {
@@ -108,7 +84,6 @@ impl FilesCall {
             needs_approval: true,
             leader: None,
             consulted: None,
-            old_leader: None,
         }
     }
 }

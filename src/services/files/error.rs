@@ -88,9 +88,6 @@ pub enum FilesError {
     /// Another node has, or is judging, a newer version.
     #[error("the leader has not got the newest version from the other nodes in time")]
     LeaderBehind,
-    /// See [`super::OldLeader`].
-    #[error("the leader runs release 0.1.0, which takes only single HTTP requests")]
-    LeaderTooOld,
     /// The leader may or may not have applied the operation.
     #[error("the connection to the leader broke: {0}")]
     LeaderLost(String),

@@ -4,7 +4,8 @@
 //! runs the steps again, and never forwards what was forwarded.
 
 use std::io;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cellfs_base::access::{AccessGrant, AccessRights};
@@ -15,17 +16,15 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::timeouts;
 use cellfs_network::peers::limit_silence;
 use cellfs_network::request::{RequestStreams, RequestTable};
-use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
 use super::Files;
-use super::call::{ClientCredentials, FilesCall, OldLeader, VouchedGrant};
+use super::call::{ClientCredentials, FilesCall, VouchedGrant};
 use super::error::{FilesError, FilesResult};
 use super::link::{
-    ACCEPTED, ForwardHttp, ForwardOperation, ForwardOutcome, ForwardedGrant, ForwardedOperation,
-    LeaderLink, LeaderStream,
+    ACCEPTED, ForwardOperation, ForwardOutcome, ForwardedGrant, ForwardedOperation, LeaderLink,
 };
 use super::operation::{FilesSubject, PathContents, ReadTarget};
 use super::upload::ReceivedBody;
@@ -33,16 +32,6 @@ use crate::levels::counting::rank_owners;
 
 /// The timeout grows by a second for each this many bytes that the leader has to receive and store.
 const SLOWEST_BYTES_PER_SECOND: u64 = 256 << 10;
-
-/// The HTTP gateway, which answers the requests that nodes of release 0.1.0 forward.
-pub trait OldSenderHandler: Send + Sync {
-    /// Answers one HTTP request as if its client had shown `credentials`.
-    fn serve_forwarded<'a>(
-        self: Arc<Self>,
-        stream: Box<dyn LeaderStream>,
-        credentials: ClientCredentials,
-    ) -> BoxFuture<'a, io::Result<()>>;
-}
 
 fn leader_timeout(demand: ConsistencyDemand, bodies: &[ReceivedBody]) -> Duration {
     let bytes: u64 = bodies.iter().map(ReceivedBody::size).sum();
@@ -115,19 +104,17 @@ impl AcceptedLeader {
 
 impl Files {
     /// Connects to the first owner that accepts. Returns `None` if this node is to answer, which it
-    /// also does if no owner accepts. An [`OldLeader`] takes `body` with it.
+    /// also does if no owner accepts.
     pub(super) async fn find_leader(
         &self,
-        call: &mut FilesCall,
+        call: &FilesCall,
         grant: &AccessGrant,
         subjects: &[FilesSubject<'_>],
-        body: Option<&mut ReceivedBody>,
     ) -> FilesResult<Option<AcceptedLeader>> {
         let is_forwarded = matches!(call.credentials, ClientCredentials::Forwarded(_));
         if call.demand.level != ConsistencyLevel::Leader || is_forwarded {
             return Ok(None);
         }
-        let is_present_only = grant.terms.present_only;
         let grant = forward_grant(call, grant);
         // Any node can judge safely, so the first path alone chooses the leader of a batch.
         let key = subjects
@@ -138,17 +125,7 @@ impl Files {
             match self.backend.offer(owner, &grant).await {
                 ForwardOutcome::LeadsHere => break,
                 ForwardOutcome::Accepted(link) => return Ok(Some(AcceptedLeader(owner, link))),
-                // Release 0.1.0 knows no batches, and would show the past.
-                ForwardOutcome::AcceptedHttp(stream) if subjects.len() == 1 && !is_present_only => {
-                    let body = body.map(std::mem::take).unwrap_or_default();
-                    call.old_leader = Some(OldLeader {
-                        timeout: leader_timeout(call.demand, std::slice::from_ref(&body)),
-                        stream,
-                        body,
-                    });
-                    return Err(FilesError::LeaderTooOld);
-                }
-                ForwardOutcome::AcceptedHttp(_) | ForwardOutcome::Declined => {}
+                ForwardOutcome::Declined => {}
             }
         }
         Ok(None)
@@ -178,12 +155,11 @@ impl Files {
 
     pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
         table.serve_streams(self, Self::serve_operation);
-        table.serve_streams(self, Self::serve_http);
     }
 
     /// Lets this node lead. The volumes must be open by then.
-    pub fn begin_leading(&self, old_senders: Weak<dyn OldSenderHandler>) {
-        self.old_senders.get_or_init(|| old_senders);
+    pub fn begin_leading(&self) {
+        self.may_lead.store(true, Ordering::Release);
     }
 
     async fn serve_operation(
@@ -196,23 +172,9 @@ impl Files {
         self.lead(sender, grant, link).await
     }
 
-    async fn serve_http(
-        self: Arc<Self>,
-        sender: NodeId,
-        ForwardHttp(grant): ForwardHttp,
-        RequestStreams { mut to, from }: RequestStreams,
-    ) -> io::Result<()> {
-        let credentials = self.accept_lead(sender, &grant)?;
-        let gateway = self.old_senders.get().and_then(Weak::upgrade);
-        let gateway = gateway.ok_or(io::ErrorKind::NotConnected)?;
-        to.write_u8(ACCEPTED).await?;
-        let stream = Box::new(tokio::io::join(from, to));
-        gateway.serve_forwarded(stream, credentials).await
-    }
-
     /// Returns the credentials of a sender's client, or fails if this node cannot lead.
     fn accept_lead(&self, sender: NodeId, grant: &ForwardedGrant) -> io::Result<ClientCredentials> {
-        if self.old_senders.get().is_none() {
+        if !self.may_lead.load(Ordering::Acquire) {
             return Err(io::Error::other("the node is starting"));
         }
         self.backend

@@ -8,8 +8,6 @@
 //! | Leader | The result as JSON; after a file or object, its content if that is short |
 //! | Sender | For longer content, any number of ranges, which the leader answers in pieces |
 //!
-//! Release 0.1.0 knows only [`ForwardHttp`], where HTTP/1.1 follows the byte in both directions.
-//!
 //! Invariant: the operation is not sent before a leader has accepted, so at most one node applies it.
 
 use std::io;
@@ -26,7 +24,7 @@ use cellfs_base::tasks;
 use cellfs_base::timeouts;
 use cellfs_network::frame;
 use cellfs_network::peers::{PeerNetwork, limit_silence};
-use cellfs_network::request::{PeerRequest, RequestError, RequestKind, RequestStreams};
+use cellfs_network::request::{PeerRequest, RequestKind, RequestStreams};
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
@@ -48,7 +46,7 @@ const READ_AHEAD_BYTES_MAX: u64 = 64 << 20;
 const PIECE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A connection between a sender and a leader.
-pub trait LeaderStream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(super) trait LeaderStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> LeaderStream for T {}
 
@@ -65,24 +63,12 @@ pub(super) struct ForwardedGrant {
 #[derive(Serialize, Deserialize)]
 pub(super) struct ForwardOperation(pub(super) ForwardedGrant);
 
-/// Asks a member to answer an HTTP request as the leader.
-#[derive(Serialize, Deserialize)]
-pub(super) struct ForwardHttp(pub(super) ForwardedGrant);
-
 impl PeerRequest for ForwardOperation {
     type Answer = RequestStreams;
     const KIND: RequestKind = RequestKind::ForwardOperation;
     const BYTES_MAX: usize = 16 << 10;
     const TIMEOUT: Duration = timeouts::PROMPT_ANSWER;
     const SERVED_MAX: usize = 1024;
-}
-
-impl PeerRequest for ForwardHttp {
-    type Answer = RequestStreams;
-    const KIND: RequestKind = RequestKind::Forward;
-    const BYTES_MAX: usize = ForwardOperation::BYTES_MAX;
-    const TIMEOUT: Duration = ForwardOperation::TIMEOUT;
-    const SERVED_MAX: usize = ForwardOperation::SERVED_MAX;
 }
 
 /// An operation for the leader.
@@ -93,9 +79,9 @@ pub(super) enum ForwardedOperation {
     Write(WriteOperation),
     /// A write in an ordered directory, with the id of its request.
     WriteOnce(WriteOperation, String),
-    /// A read for a client that may see only the present. An earlier release cannot decode it, and so shows nothing.
+    /// A read for a client that may see only the present.
     InPresent(Box<Self>),
-    /// A read through a link that has this target. Only a cell without earlier releases has such a target.
+    /// A read through a link that has this target.
     OfLink([u8; 16], Box<Self>),
 }
 
@@ -129,40 +115,26 @@ pub(super) enum ForwardOutcome {
     /// The member is this node, and leads.
     LeadsHere,
     Accepted(LeaderLink),
-    /// The member runs release 0.1.0.
-    AcceptedHttp(Box<dyn LeaderStream>),
     /// The member is unreachable or silent, or takes no writes.
     Declined,
 }
 
-/// Offers the lead to another member, in the newest form that the member knows.
+/// Offers the lead to another member.
 pub(super) async fn offer(
     peers: &PeerNetwork,
     to: NodeId,
     grant: &ForwardedGrant,
 ) -> ForwardOutcome {
-    match open(peers, to, &ForwardOperation(grant.clone())).await {
-        Ok(stream) => ForwardOutcome::Accepted(LeaderLink(stream)),
-        Err(RequestError::Refused) => open(peers, to, &ForwardHttp(grant.clone()))
-            .await
-            .map_or(ForwardOutcome::Declined, ForwardOutcome::AcceptedHttp),
-        Err(_) => ForwardOutcome::Declined,
-    }
-}
-
-async fn open<R: PeerRequest>(
-    peers: &PeerNetwork,
-    member: NodeId,
-    request: &R,
-) -> Result<Box<dyn LeaderStream>, RequestError> {
     let accepted = async {
-        let RequestStreams { to, mut from } = peers.open(member, request).await?;
-        match from.read_u8().await? {
-            ACCEPTED => Ok(tokio::io::join(from, to)),
-            _ => Err(RequestError::Malformed),
-        }
+        let request = ForwardOperation(grant.clone());
+        let RequestStreams { to, mut from } = peers.open(to, &request).await.ok()?;
+        let answer = from.read_u8().await.ok()?;
+        (answer == ACCEPTED).then(|| tokio::io::join(from, to))
     };
-    Ok(Box::new(limit_silence(R::TIMEOUT, accepted).await??))
+    match limit_silence(ForwardOperation::TIMEOUT, accepted).await {
+        Ok(Some(stream)) => ForwardOutcome::Accepted(LeaderLink(Box::new(stream))),
+        Ok(None) | Err(_) => ForwardOutcome::Declined,
+    }
 }
 
 /// Either end of an accepted [`ForwardOperation`].
@@ -177,7 +149,7 @@ impl LeaderLink {
         frame::read(&mut self.0, &[], FRAME_BYTES_MAX).await
     }
 
-    /// Unlike postcard, JSON can gain fields.
+    /// postcard cannot encode the types that leave out fields.
     pub(super) async fn send_json(&mut self, value: impl Serialize) -> io::Result<()> {
         let json = serde_json::to_string(&value)?;
         self.send(json).await

@@ -141,7 +141,7 @@ impl<'a> FilesSubject<'a> {
         }
     }
 
-    /// Returns the key that selects the leader. All releases must agree on it.
+    /// Returns the key that selects the leader. All nodes must agree on it.
     pub(super) fn key(self) -> Vec<u8> {
         match self {
             Self::Path(path) => path.as_bytes().to_vec(),

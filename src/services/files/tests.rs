@@ -11,15 +11,13 @@ use cellfs_base::id::NodeId;
 use cellfs_base::listing::EntryDescription;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::sync::lock;
-use cellfs_network::request::{RequestStreams, RequestTable, assert_request_bytes};
-use cellfs_network::test_kit::TestMember;
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use tempfile::NamedTempFile;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 
-use super::link::{ACCEPTED, ForwardHttp, ForwardOutcome, ForwardedGrant, LeaderLink};
+use super::link::{ForwardOutcome, ForwardedGrant, LeaderLink};
 use super::operation::WrittenEntry;
 use super::*;
 use crate::approval::WriteProposal;
@@ -45,7 +43,6 @@ struct FakeBackend {
     hosts: Vec<NodeId>,
     /// The service of [`LEADER`], if that member is reachable.
     leader: Option<Arc<Files>>,
-    is_leader_old: bool,
 }
 
 impl FakeBackend {
@@ -178,7 +175,6 @@ impl FilesBackend for FakeBackend {
             let (mut near, far) = tokio::io::duplex(64 << 10);
             match (member, self.leader.clone()) {
                 (SENDER, _) => ForwardOutcome::LeadsHere,
-                _ if self.is_leader_old => ForwardOutcome::AcceptedHttp(Box::new(near)),
                 (_, None) => ForwardOutcome::Declined,
                 (_, Some(leader)) => {
                     let grant = grant.clone();
@@ -280,18 +276,6 @@ impl UploadSource for FakeSource {
     }
 }
 
-struct NoGateway;
-
-impl OldSenderHandler for NoGateway {
-    fn serve_forwarded<'a>(
-        self: Arc<Self>,
-        _: Box<dyn LeaderStream>,
-        _: ClientCredentials,
-    ) -> BoxFuture<'a, io::Result<()>> {
-        Box::pin(async move { Ok(()) })
-    }
-}
-
 struct TestService {
     files: Arc<Files>,
     log: CallLog,
@@ -301,7 +285,7 @@ impl TestService {
     fn new(backend: FakeBackend) -> Self {
         let log = backend.log.clone();
         let files = Arc::new(Files::with_backend(backend));
-        files.begin_leading(Weak::<NoGateway>::new());
+        files.begin_leading();
         Self { files, log }
     }
 
@@ -704,66 +688,4 @@ async fn a_node_that_is_behind_neither_accepts_the_lead_nor_answers_from_its_own
     let sender = behind.sender();
     assert!(sender.files.stat(call, path("a"), None).await.is_ok());
     assert_eq!(call.leader, None);
-}
-
-#[tokio::test]
-async fn an_old_leader_is_handed_over_only_after_the_checks() {
-    let old = |failing| FakeBackend {
-        hosts: vec![LEADER],
-        is_leader_old: true,
-        failing,
-        ..Default::default()
-    };
-    let refused = &mut call("write", "leader");
-    let passed = &mut call("write", "leader");
-    assert!(
-        TestService::new(old(STEPS[5]))
-            .put(refused, "a")
-            .await
-            .is_err()
-    );
-    assert!(refused.old_leader.is_none());
-    assert_eq!(
-        TestService::new(old("")).put(passed, "a").await,
-        Err(FilesError::LeaderTooOld)
-    );
-    assert_eq!(
-        passed.old_leader.as_ref().map(|passed| passed.body.size()),
-        Some(3)
-    );
-}
-
-#[tokio::test]
-async fn an_offer_falls_back_to_the_request_of_release_0_1_0() {
-    async fn accept(
-        _: Arc<()>,
-        _: NodeId,
-        _: ForwardHttp,
-        mut streams: RequestStreams,
-    ) -> io::Result<()> {
-        streams.to.write_u8(ACCEPTED).await?;
-        streams.to.shutdown().await
-    }
-    let grant = ForwardedGrant {
-        name: "n".into(),
-        may_write: true,
-        volume: volume(),
-        path: b"d".into(),
-    };
-    assert_request_bytes(
-        &ForwardHttp(grant.clone()),
-        &[&[9], b"\x01n\x01\x04cell\x01d"],
-    );
-    let service = TestService::new(FakeBackend::default());
-    let unit = Arc::new(());
-    let mut current = RequestTable::default();
-    let mut old = RequestTable::default();
-    service.files.serve_requests(&mut current);
-    old.serve_streams(&unit, accept);
-    let current = TestMember::found(current).await;
-    let old = current.admit(old).await;
-    let to_old = link::offer(&current.peers, old.id(), &grant).await;
-    assert!(matches!(to_old, ForwardOutcome::AcceptedHttp(_)));
-    let to_current = link::offer(&old.peers, current.id(), &grant).await;
-    assert!(matches!(to_current, ForwardOutcome::Accepted(_)));
 }

@@ -6,14 +6,13 @@ use cellfs_base::fan_out::FanOut;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::timeouts;
 use cellfs_network::peers::limit_silence;
-use cellfs_storage::chunk::Sha256;
 use cellfs_storage::git::objects::ObjectStore;
 use cellfs_volume::Volume;
 
 use super::survivors::FileSelection;
 use super::wire::{BATCH_MAX, ContentName, HoldingsRequest};
 use crate::blocking::Blocking;
-use crate::copies::promises::{PromiseService, verify_copy};
+use crate::copies::promises::verify_copy;
 use crate::inventory::kinds::CopyHolding;
 use crate::inventory::own_holding;
 use crate::levels::all_files::has_many_files;
@@ -42,7 +41,6 @@ pub(crate) struct HoldingFinder {
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) objects: Arc<ObjectService>,
-    pub(crate) promises: Arc<PromiseService>,
 }
 
 /// Reads a copy, and retains the copy if it is complete and intact. Blocking.
@@ -160,40 +158,11 @@ impl HoldingFinder {
         check: HoldingCheck,
         peer: NodeId,
     ) -> Option<Vec<CopyHolding>> {
-        if !self.members.predates_inventory(peer) {
-            let query = HoldingsRequest {
-                volume: volume.name().clone(),
-                contents: contents.to_vec(),
-                verifies: check == HoldingCheck::Verify,
-            };
-            return self.members.call(peer, &query).await.ok();
-        }
-
-        // Earlier releases answer for one manifest at a time.
-        let mut holdings = Vec::new();
-        for name in contents.iter().copied() {
-            if name.head().is_none() {
-                let _unknown_below = self
-                    .objects
-                    .learn_manifest(volume, Sha256(name.sha256))
-                    .await;
-            }
-            let head =
-                self.blocking_with(
-                    volume,
-                    move |this, volume| Ok(this.find_head(volume, &name)),
-                );
-            let Some(head) = head.await.ok()? else {
-                holdings.push(CopyHolding::Incomplete);
-                continue;
-            };
-            let file = (volume.name().clone(), head);
-            holdings.push(match self.promises.peer_copy_status(peer, &file).await? {
-                status if status.retained => CopyHolding::Retained,
-                status if status.is_whole() => CopyHolding::Cached,
-                _ => CopyHolding::Incomplete,
-            });
-        }
-        Some(holdings)
+        let query = HoldingsRequest {
+            volume: volume.name().clone(),
+            contents: contents.to_vec(),
+            verifies: check == HoldingCheck::Verify,
+        };
+        self.members.call(peer, &query).await.ok()
     }
 }

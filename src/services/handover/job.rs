@@ -116,11 +116,6 @@ impl ContentGiver {
             if before.iter().any(|member| !linked.contains(member)) {
                 wait.note_lost_link();
             }
-            if subject != self.members.id() && self.members.predates_inventory(subject) {
-                return Err(format!(
-                    "{name} runs an older release, which cannot tell what it holds; upgrade it first"
-                ));
-            }
             let status = self.status_of(subject).await;
             if !(self.roles.is_draining(subject)
                 || subject == self.members.id() && self.roles.is_going())

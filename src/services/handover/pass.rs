@@ -41,7 +41,6 @@ use crate::inventory::InventoryItem;
 use crate::inventory::kinds::{ContentKind, CopyHolding};
 use crate::members::MemberService;
 use crate::objects::ObjectService;
-use crate::replication::{GOSSIP_KEY, decode_gossiped_heads};
 use crate::roles::RoleService;
 use crate::settings::SettingsService;
 use crate::volumes::VolumeService;
@@ -53,9 +52,6 @@ const FILES_AT_ONCE: usize = 8;
 const RETRIES: Backoff = Backoff::from_millis(250, 1000);
 /// How often a pass asks for the promises for one piece of content.
 const PROMISE_ATTEMPTS: u32 = 4;
-/// An earlier release gossips its heads before a sync that takes up to this long. A node of an earlier release also
-/// leaves this soon after another node has reported a copy.
-const OLD_RELEASE_DELAY: Duration = Duration::from_secs(3);
 /// The pieces of content that a sentence names, and the sentences in a report.
 const EXAMPLES_MAX: usize = 3;
 const OBSTACLES_MAX: usize = 8;
@@ -167,7 +163,7 @@ struct HandoverPass<'a> {
 }
 
 impl HandoverPass<'_> {
-    async fn forget_stale_promises(&self) {
+    fn forget_stale_promises(&self) {
         let state = &self.service.state;
         if state.needs_new_promises.swap(false, Ordering::SeqCst) {
             *lock(self.handed) = HandedCopies::default();
@@ -177,13 +173,6 @@ impl HandoverPass<'_> {
         let before = std::mem::replace(&mut lock(self.handed).members, members.clone());
         if !before.iter().all(|member| members.contains(member)) {
             lock(self.handed).heads.clear();
-        }
-        if before.is_empty()
-            && members
-                .iter()
-                .any(|member| self.service.members.predates_inventory(*member))
-        {
-            sleep(OLD_RELEASE_DELAY).await;
         }
     }
 
@@ -264,14 +253,9 @@ impl HandoverPass<'_> {
             return Ok(());
         }
 
-        let cause = if self.service.members.predates_inventory(peer) {
-            "it runs an older release, so upgrade it"
-        } else {
-            "the link may be down, or this node's copy damaged (cellfs node scrub)"
-        };
         let name = self.service.members.name_of(peer);
         Err(PassObstacle::transient(format!(
-            "{name} receives nothing: {cause}"
+            "{name} receives nothing: the link may be down, or this node's copy damaged (cellfs node scrub)"
         )))
     }
 
@@ -384,40 +368,17 @@ impl HandoverPass<'_> {
     ) -> Option<CommitHolding> {
         let node = self.service;
         let name = volume.name();
-        if !node.members.predates_inventory(peer) {
-            let key = (name.clone(), peer);
-            let query = CommitsRequest {
-                volume: name.clone(),
-                heads: dots.to_vec(),
-                verifies: !lock(self.handed).verifiers.contains(&key),
-            };
-            let holding = node.members.call(peer, &query).await.ok();
-            if holding == Some(CommitHolding::Durable) {
-                lock(self.handed).verifiers.insert(key);
-            }
-            return holding;
-        }
-
-        let key = format!("{GOSSIP_KEY}{name}");
-        let theirs = node
-            .members
-            .peers()
-            .and_then(|peers| peers.state_value(peer, &key));
-        let theirs = decode_gossiped_heads(&theirs.unwrap_or_default());
-        let holding = if volume
-            .view()
-            .heads
-            .iter()
-            .all(|head| theirs.iter().any(|h| h.id == head.id))
-        {
-            sleep(OLD_RELEASE_DELAY).await;
-            CommitHolding::Durable
-        } else if node.roles.hosts_volume(peer, name) {
-            CommitHolding::Fetching(0)
-        } else {
-            CommitHolding::NotStored
+        let key = (name.clone(), peer);
+        let query = CommitsRequest {
+            volume: name.clone(),
+            heads: dots.to_vec(),
+            verifies: !lock(self.handed).verifiers.contains(&key),
         };
-        node.members.connected().contains(&peer).then_some(holding)
+        let holding = node.members.call(peer, &query).await.ok();
+        if holding == Some(CommitHolding::Durable) {
+            lock(self.handed).verifiers.insert(key);
+        }
+        holding
     }
 
     async fn hand_over_copies(&self, volume: &Arc<Volume>, copies: &[HeldCopy]) {
@@ -511,13 +472,6 @@ impl HandoverPass<'_> {
 
         let mut refusals = BTreeMap::new();
         let mut attempts = 0;
-        if copy.owners.is_none() && !copy.item.kind.rules().spreads_by_itself {
-            let old = answers
-                .iter()
-                .filter(|(peer, _)| node.members.predates_inventory(*peer));
-            let why = "its release does not fetch such content, so upgrade it";
-            refusals.extend(old.map(|(peer, _)| (*peer, why.to_owned())));
-        }
 
         // The placement also gives away the copies that count for a number of copies, with the same promises.
         while copy.owners.is_none() || volume.large_files().is_retained(&copy.head) {
@@ -588,7 +542,6 @@ impl HandoverPass<'_> {
             Ok(TakeAnswer::Refused(why)) => return Ok(Some(why)),
             Ok(TakeAnswer::Kept) => {}
             Ok(TakeAnswer::Fetching(count)) => self.observe_count(peer, count),
-            // An earlier release fetches only the content that its own rules keep, so only waiting helps.
             Err(_) => sleep(RETRIES.longest).await,
         }
         self.check_activity(peer).map(|()| None)
@@ -616,10 +569,7 @@ impl HandoverPass<'_> {
             || copy.item.sha256.0.to_vec(),
             |file| file.to_le_bytes().to_vec(),
         );
-        members.sort_by_cached_key(|member| {
-            let rank: [u8; 32] = blake3::keyed_hash(&member.node.0, &key).into();
-            (node.members.predates_inventory(member.node), rank)
-        });
+        members.sort_by_cached_key(|member| *blake3::keyed_hash(&member.node.0, &key).as_bytes());
 
         let describe = |member: MemberInfo| {
             let id = member.node;
@@ -685,7 +635,7 @@ impl ContentGiver {
             status.passes_begun
         };
 
-        pass.forget_stale_promises().await;
+        pass.forget_stale_promises();
         let began = Instant::now();
         let volumes = pass.list_volumes().await;
         let listing_time = began.elapsed();

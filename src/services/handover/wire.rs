@@ -1,7 +1,6 @@
 //! The questions about content that members ask each other.
 //!
-//! An answer can take long, so the answering member sends heartbeats meanwhile. Release 0.1.0 refuses all requests of
-//! this module.
+//! An answer can take long, so the answering member sends heartbeats meanwhile.
 
 use std::time::Duration;
 
@@ -185,7 +184,7 @@ mod tests {
             verifies: true,
         };
         assert_request_bytes(&holdings, &[b"\x1e\0\x04cell\x01", &name, &[1]]);
-        assert_answer_bytes::<HoldingsRequest>(vec![CopyHolding::Retained], &[&[1, 1, 2]]);
+        assert_answer_bytes::<HoldingsRequest>(vec![CopyHolding::Retained], &[&[1, 2]]);
         let offer = TakeOffer {
             volume: volume(),
             content,
@@ -194,7 +193,7 @@ mod tests {
             is_upload: false,
         };
         assert_request_bytes(&offer, &[b"\x1e\x01\x04cell", &name, &[0, 1, 0]]);
-        assert_answer_bytes::<TakeOffer>(TakeAnswer::Fetching(5), &[&[1, 1, 5]]);
+        assert_answer_bytes::<TakeOffer>(TakeAnswer::Fetching(5), &[&[1, 5]]);
         let commits = CommitsRequest {
             volume: volume(),
             heads: vec![Dot {
@@ -204,17 +203,14 @@ mod tests {
             verifies: false,
         };
         assert_request_bytes(&commits, &[b"\x1e\x02\x04cell\x01\x05\x06\0"]);
-        assert_answer_bytes::<CommitsRequest>(CommitHolding::Going, &[&[1, 4]]);
+        assert_answer_bytes::<CommitsRequest>(CommitHolding::Going, &[&[4]]);
         assert_request_bytes(&HandoverRequest, &[b"\x1e\x03"]);
         assert_request_bytes(
             &LossesRequest(NodeId([9; 32]), Some(volume())),
             &[b"\x1e\x04", &[9; 32], b"\x01\x04cell"],
         );
         assert_request_bytes(&UnavailableRequest(volume()), &[b"\x1e\x05\x04cell"]);
-        assert_answer_bytes::<UnavailableRequest>(
-            Some((2, "x".to_owned())),
-            &[b"\x01\x01\x02\x01x"],
-        );
+        assert_answer_bytes::<UnavailableRequest>(Some((2, "x".to_owned())), &[b"\x01\x02\x01x"]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use cellfs_base::kernel::FuseFeatures;
 use cellfs_base::path::quote_for_shell;
 use cellfs_base::readable::format_count;
 use cellfs_network::peers;
-use cellfs_network::peers::{MemberState, PeerPath, PeerRefusal};
+use cellfs_network::peers::{MemberState, PeerPath};
 use cellfs_volume::Volume;
 use cellfs_volume::committing::capture::describe_busy_files;
 use cellfs_volume::committing::holds::HeldPath;
@@ -219,9 +219,7 @@ impl HealthService {
         warnings.extend(self.backups.list_problems());
         warnings.extend(self.backups.describe_waiting());
         warnings.extend(self.rescue.list_warnings());
-        warnings.extend(self.rule_switch.describe_old_members());
-        warnings.extend(self.link_targets.describe_links_by_name());
-        warnings.extend(self.read_only_warnings());
+        warnings.extend(self.describe_refused_changes());
         warnings.extend(self.events.failure());
         warnings.extend(self.describe_drain());
         warnings.extend(self.ordering.list_troubles());
@@ -427,24 +425,6 @@ impl HealthService {
             from: s.from.iter().map(source).collect(),
             stuck: s.stuck,
         })
-    }
-
-    /// Explains why a read-only member is refused by peers, or shows files that peers lack.
-    pub(crate) fn read_only_warnings(&self) -> Vec<String> {
-        let Some(peers) = self.members.peers().filter(|_| self.members.is_read_only) else {
-            return Vec::new();
-        };
-        let refusals = peers.refusals();
-        let mut outdated = peers.members();
-        outdated.retain(|m| refusals.get(&m.node) == Some(&PeerRefusal::NotMember));
-        let outdated = outdated.iter().map(|member| {
-            format!(
-                "node {} runs a release without read-only members and refuses the connection; \
-                 upgrade cellfs there",
-                member.name
-            )
-        });
-        outdated.chain(self.describe_refused_changes()).collect()
     }
 
     /// Names the volumes in which a read-only member has commits that no other member accepts from it.

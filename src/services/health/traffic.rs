@@ -33,7 +33,7 @@ pub(crate) async fn member_backlogs(
             .filter(|node| connected.contains(node))?;
         let answer = service.members.call(id, &BacklogRequest).await;
         let silent = matches!(answer, Err(RequestError::Silent));
-        // The member may not know of the latest commit yet, or run an earlier release.
+        // The member may not know of the latest commit yet.
         let backlog = answer
             .ok()
             .and_then(|answer| answer.0)

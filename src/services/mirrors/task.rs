@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::http_trace::RETRY_AFTER_MAX;
 use super::round::MirrorRound;
 use super::schedule::{MirrorInput, MirrorSchedule, MirrorStep, RoundOutcome, RoundPlan};
-use super::{ConfiguredMirror, MirrorReport, MirrorService, STOPS_CUTS, positions, tracking};
+use super::{ConfiguredMirror, MirrorReport, MirrorService, positions, tracking};
 use crate::blocking::Blocking;
 use crate::members::state_keys::ABLE_KEY;
 use crate::roles::tags;
@@ -34,7 +34,7 @@ pub(crate) async fn run(service: Arc<MirrorService>, jobs: Jobs) {
     let Some(peers) = service.members.peers() else {
         return;
     };
-    if let Err(error) = peers.set_state(ABLE_KEY, STOPS_CUTS) {
+    if let Err(error) = peers.set_state(ABLE_KEY, "") {
         tracing::warn!(%error, "cannot offer to work on mirrors");
     }
 
@@ -117,8 +117,6 @@ async fn serve(
         if let Some(report) = &mut report {
             report.is_behind = schedule.is_behind();
             publish_report(&peers, &mirror, report);
-        } else {
-            decline_unless_host(&service, &peers, &mirror, &members);
         }
         if let Some(MirrorReport { commit, .. }) = positions::last_success(&service, &mirror)
             && saved_commit.replace(commit.clone()).as_ref() != Some(&commit)
@@ -193,29 +191,6 @@ async fn run_round(
         server: Some(round.guard.tracker.record().clone()),
     };
     (outcome, report)
-}
-
-/// Release 0.1.0 also ranks nodes that do not store the volume. While such a release is in the
-/// cell, those nodes report a failure, so that the turn passes to a host.
-fn decline_unless_host(
-    service: &MirrorService,
-    peers: &PeerNetwork,
-    mirror: &ConfiguredMirror,
-    members: &[MemberInfo],
-) {
-    let is_old = |member: &MemberInfo| {
-        service
-            .gossiped(member.node, ABLE_KEY)
-            .is_some_and(|ability| ability != STOPS_CUTS)
-    };
-    if !service.hosts_volume(service.members.id(), mirror) && members.iter().any(is_old) {
-        let report = MirrorReport {
-            revision: mirror.setting.revision,
-            is_failing: true,
-            ..MirrorReport::default()
-        };
-        publish_report(peers, mirror, &report);
-    }
 }
 
 async fn save_position(

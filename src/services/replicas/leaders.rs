@@ -24,7 +24,7 @@ use cellfs_base::stamp::Dot;
 use cellfs_base::sync::lock;
 use cellfs_base::timeouts;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_network::request::{RequestError, RequestTable};
+use cellfs_network::request::{RequestError, RequestRefusal, RequestTable};
 use cellfs_volume::Volume;
 use cellfs_volume::fs::by_path::{PathChange, PathReader, PathResult, PathVisibility};
 use futures::future::join_all;
@@ -35,7 +35,7 @@ use self::turns::{TurnTable, common_ancestor};
 use self::wire::{KeyState, TurnRequest};
 use crate::blocking::Blocking;
 use crate::levels::counting::ReplicaState;
-use crate::levels::wire::{ReplicaClaim, ReplicaItem, VersionRequest};
+use crate::levels::wire::{ReplicaClaim, ReplicaItem};
 use crate::members::MemberService;
 use crate::replication;
 use crate::roles::RoleService;
@@ -138,7 +138,7 @@ impl LeaderService {
     ) -> Result<(), LeadError> {
         let attempts = async {
             loop {
-                if let Some(states) = self.ask_hosts(volume, path, None).await
+                if let Some(states) = self.ask_hosts(volume, path, None).await?
                     && self
                         .await_news(volume, path, &states)
                         .await
@@ -198,7 +198,7 @@ impl LeaderService {
         let turn = JudgingTurn { service, ticket };
         loop {
             lock(&self.state).turns.begin_asking(ticket);
-            if let Some(states) = self.ask_hosts(volume, path, Some(ticket)).await {
+            if let Some(states) = self.ask_hosts(volume, path, Some(ticket)).await? {
                 if !self
                     .await_news(volume, path, &states)
                     .await
@@ -309,53 +309,38 @@ impl LeaderService {
         holders.into_iter().collect()
     }
 
-    /// Returns `None` if the hosts must be asked again.
+    /// Returns `None` if the hosts must be asked again. Fails if a host cannot read the path, because it may have a newer version.
     async fn ask_hosts(
         &self,
         volume: &VolumeName,
         path: &VolumePath,
         ticket: Option<u64>,
-    ) -> Option<HostStates> {
+    ) -> Result<Option<HostStates>, LeadError> {
         let request = &TurnRequest {
             volume: volume.clone(),
             path: path.as_bytes().to_vec(),
             ticket,
         };
-        let ask = |host| self.while_heard(host, self.ask(host, request));
+        let ask = |host| self.while_heard(host, self.members.call(host, request));
         let holders = self.reachable_holders(volume).await;
         let mut states = Vec::new();
         for (host, answer) in FanOut::new(holders, ask).all().await {
             match answer {
-                Some(Ok(state)) => states.push((host, state?)),
-                // The first release knows neither question, and never leads.
-                None | Some(Err(RequestError::Refused)) => {}
-                // A host that has just gone may have sent its last commits after the other hosts answered.
-                Some(Err(_)) => return None,
+                Some(Ok(Some(state))) => states.push((host, state)),
+                None => {}
+                Some(Err(RequestError::Refused(RequestRefusal::Failed(why)))) => {
+                    let name = self.members.name_of(host);
+                    let what = format!(
+                        "{name} may have a newer version of {path}, but cannot read it: {why}"
+                    );
+                    let hint = format!("run `cellfs status` on {name}, or choose another level");
+                    return Err(LeadError::Failed(CommandError::failed(what).hint(hint)));
+                }
+                // The host refuses the turn, or has just gone and may have sent its last commits after the other hosts answered.
+                Some(Ok(None) | Err(_)) => return Ok(None),
             }
         }
-        Some(states)
-    }
-
-    /// Release 0.1.0 takes no turns, and names only its heads.
-    async fn ask(
-        &self,
-        host: NodeId,
-        request: &TurnRequest,
-    ) -> Result<Option<KeyState>, RequestError> {
-        let answer = self.members.call(host, request).await;
-        if answer != Err(RequestError::Refused) {
-            return answer;
-        }
-        let volume = request.volume.clone();
-        let path = request.path.clone();
-        let version = self
-            .members
-            .call(host, &VersionRequest { volume, path })
-            .await?;
-        Ok(Some(KeyState {
-            entry: Some(version.heads),
-            seen: Vec::new(),
-        }))
+        Ok(Some(states))
     }
 
     /// Runs `work` while packets come from the host. A host whose disk is slow is still reachable.
@@ -472,8 +457,37 @@ impl LeaderService {
 
 #[cfg(test)]
 mod tests {
+    use cellfs_network::test_kit::TestMember;
+
     use super::*;
     use crate::test_kit::TestReplicaServices;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_leader_neither_reads_nor_judges_while_a_host_cannot_read_the_path() {
+        let services = TestReplicaServices::new().await;
+        let unit = Arc::new(());
+        let mut failing = RequestTable::default();
+        failing.serve(&unit, |_, _, _: TurnRequest| async {
+            Err("the disk fails")
+        });
+        let _host = TestMember::join(services.cell.members.peers().unwrap(), failing).await;
+
+        let leaders = &services.replicas.leaders;
+        let volume = &services.cell.options.volume;
+        let read = leaders
+            .catch_up(volume, VolumePath::ROOT, Duration::from_secs(60))
+            .await;
+        let turn = leaders.try_turn(volume, VolumePath::ROOT).await.map(drop);
+        for outcome in [read, turn] {
+            let Err(LeadError::Failed(error)) = outcome else {
+                panic!("{outcome:?}");
+            };
+            assert!(
+                error.what.contains("joiner") && error.what.contains("the disk fails"),
+                "{error}"
+            );
+        }
+    }
 
     #[tokio::test]
     async fn a_node_that_stops_answers_no_read_as_the_leader() {

@@ -70,24 +70,22 @@ pub struct LevelService {
 cellfs_base::opaque_debug!(LevelService);
 
 /// Words a failed request for the report of a level.
-fn describe_failure(error: RequestError) -> &'static str {
+fn describe_failure(error: &RequestError) -> String {
     match error {
-        RequestError::Unreachable => "not connected",
-        RequestError::Silent => REASON_SILENT,
-        RequestError::Refused | RequestError::Malformed => {
-            "refuses the request; upgrade it if it runs an older cellfs"
-        }
+        RequestError::Unreachable => "not connected".to_owned(),
+        RequestError::Silent => REASON_SILENT.to_owned(),
+        other => other.to_string(),
     }
 }
 
 /// Lists the members for which `reason` gives one.
-fn name_lacking<'a>(
+fn name_lacking<T: ToString>(
     members: &[MemberInfo],
-    reason: impl Fn(NodeId) -> Option<&'a str>,
+    reason: impl Fn(NodeId) -> Option<T>,
 ) -> Vec<LackingNode> {
     let describe = |member: &MemberInfo| {
         Some(LackingNode {
-            reason: reason(member.node)?.to_owned(),
+            reason: reason(member.node)?.to_string(),
             node: member.node.to_string(),
             name: member.name.clone(),
         })

@@ -11,5 +11,5 @@ mod test_kit;
 pub mod wiring;
 
 use cellfs_services_cell::{
-    blocking, events, inventory, limits, members, messages, objects, roles, settings, volumes,
+    blocking, events, inventory, members, messages, objects, roles, settings, volumes,
 };

@@ -169,7 +169,6 @@ impl OrderingService {
                 );
             }
         }
-        self.group.refuse_old_releases();
         let attach_all = |this: &Arc<Self>| {
             let results =
                 Vec::from_iter(this.volumes.all().iter().map(|volume| this.attach(volume)));

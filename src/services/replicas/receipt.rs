@@ -20,7 +20,6 @@ use cellfs_base::sync::lock;
 use cellfs_base::timeouts;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::{MemberInfo, limit_silence};
-use cellfs_network::request::RequestError;
 use cellfs_volume::Volume;
 use futures::StreamExt;
 use tokio::time::{Instant, timeout};
@@ -31,7 +30,6 @@ use self::verdict::{
 use crate::blocking::Blocking;
 use crate::levels::wire::{PathVersion, VersionRequest};
 use crate::members::MemberService;
-use crate::members::state_keys::VERSION_KEY;
 use crate::objects::ObjectService;
 use crate::replication::ReplicationService;
 use crate::roles::RoleService;
@@ -47,8 +45,6 @@ const ASKED_MAX: usize = 8;
 const VOLUMES_AT_ONCE: usize = 16;
 /// The pause between two looks while no member is connected.
 const OFFLINE_PAUSE: Duration = Duration::from_secs(1);
-/// These releases do not know whether they have received a volume.
-const RELEASES_WITHOUT_MARKS: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
 
 /// Ends the wait for the list of volumes and for each volume.
 pub struct ReceiptService {
@@ -74,18 +70,9 @@ pub(crate) struct MemberAnswer {
     time: Instant,
 }
 
-/// What follows if a member names no commit of a volume.
-#[derive(Clone, Copy, Debug)]
-enum AbsenceMeaning {
-    Empty,
-    /// Only some nodes store the volume, so the member counts only if it has opened the volume.
-    MayBeElsewhere,
-    /// The member's release gives the same answer while it is still joining.
-    MayBeJoining,
-}
-
 impl MemberAnswer {
-    fn to_word(&self, volume: Option<&Volume>, absence: AbsenceMeaning) -> MemberWord {
+    /// `has_chosen_hosts` says that only some nodes store the volume, so a member counts only if it has opened the volume.
+    fn to_word(&self, volume: Option<&Volume>, has_chosen_hosts: bool) -> MemberWord {
         let has_all = |heads: &[Dot]| {
             heads.is_empty() || volume.is_some_and(|volume| volume.view().contains(heads))
         };
@@ -98,14 +85,10 @@ impl MemberAnswer {
             MemberWord::HasCommits {
                 are_here: has_all(heads) || has_all(&self.first_heads),
             }
+        } else if has_chosen_hosts && self.version.tag.is_none() {
+            MemberWord::CannotTell
         } else {
-            match absence {
-                AbsenceMeaning::MayBeJoining => MemberWord::Awaits { are_here: true },
-                AbsenceMeaning::MayBeElsewhere if self.version.tag.is_none() => {
-                    MemberWord::CannotTell
-                }
-                AbsenceMeaning::MayBeElsewhere | AbsenceMeaning::Empty => MemberWord::HasNone,
-            }
+            MemberWord::HasNone
         }
     }
 }
@@ -227,58 +210,44 @@ impl ReceiptService {
         let versions = self.ask(id, candidates).await;
 
         let informed = versions.iter().filter(|(_, version)| !version.is_awaited());
-        let source = informed.max_by_key(|(member, _)| self.members.may_write(*member));
-        if let Some((member, _)) = source {
+        let mut sources = Vec::from_iter(informed.map(|(member, _)| *member));
+        // A read-only member has only entries that it got from others.
+        sources.retain(|member| self.members.may_write(*member));
+        if sources.is_empty() || self.copy_any_catalog(&sources).await {
+            self.note_answers(id, versions);
+        }
+    }
+
+    /// Returns whether the whole list of objects has come from one of the members.
+    async fn copy_any_catalog(&self, members: &[NodeId]) -> bool {
+        for member in members {
             match self.objects.copy_catalog(*member).await {
-                // A release without objects refuses the request.
-                Ok(()) | Err(RequestError::Refused) => {}
-                Err(error) => return tracing::debug!(%error, "cannot copy the list of objects"),
+                Ok(()) => return true,
+                Err(error) => tracing::debug!(%error, "cannot copy the list of objects"),
             }
         }
-        self.note_answers(id, versions);
+        false
     }
 
     fn gather_members(&self, id: &VolumeName, volume: Option<&Volume>) -> Vec<MemberEvidence> {
         let answers = self.answers_about(id);
         let connected = self.members.connected();
         let heads = volume.map(|volume| volume.view().heads.to_vec());
+        let has_chosen_hosts = volume.is_some()
+            && !self.volumes.was_just_created(id)
+            && self.roles.volume_hosts(id).is_some();
         let describe = |member: MemberInfo| {
             let node = member.node;
-            // The list of volumes comes with the settings, which every release passes on.
-            let absence = match volume {
-                Some(_) => self.interpret_absence(id, &member),
-                None => AbsenceMeaning::Empty,
-            };
             MemberEvidence {
                 word: answers
                     .get(&node)
-                    .map(|answer| answer.to_word(volume, absence)),
+                    .map(|answer| answer.to_word(volume, has_chosen_hosts)),
                 is_connected: connected.contains(&node),
                 is_host: self.roles.hosts_volume(node, id),
                 has_head_here: heads.iter().flatten().any(|head| head.node == node),
             }
         };
         self.members.others().into_iter().map(describe).collect()
-    }
-
-    fn interpret_absence(&self, id: &VolumeName, member: &MemberInfo) -> AbsenceMeaning {
-        let Some(peers) = self.members.peers() else {
-            return AbsenceMeaning::MayBeJoining;
-        };
-        let gossiped = || peers.state_value(member.node, VERSION_KEY);
-        let version = member.version.clone().or_else(gossiped);
-        let admits_joining =
-            version.is_some_and(|version| !RELEASES_WITHOUT_MARKS.contains(&version.as_str()));
-        let is_founder = member.node == peers.cell();
-        if self.volumes.was_just_created(id) {
-            AbsenceMeaning::Empty
-        } else if !admits_joining && !is_founder {
-            AbsenceMeaning::MayBeJoining
-        } else if self.roles.volume_hosts(id).is_some() {
-            AbsenceMeaning::MayBeElsewhere
-        } else {
-            AbsenceMeaning::Empty
-        }
     }
 
     async fn judge_all(self: &Arc<Self>) {
@@ -334,5 +303,74 @@ impl ReceiptService {
         lock(&self.answers).remove(id);
         self.volumes.note_arrival();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use cellfs_network::feed::{FeedCursor, FeedPage};
+    use cellfs_network::replicated_set::ReplicatedSet;
+    use cellfs_network::request::{PeerRequest, RequestKind, RequestTable};
+    use cellfs_network::test_kit::{TestMember, wait_until};
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+    use crate::test_kit::TestReplicaServices;
+
+    /// The request for a page of the catalog, as a member without objects serves it.
+    #[derive(Serialize, Deserialize)]
+    struct EmptyCatalogRequest(FeedCursor);
+
+    impl PeerRequest for EmptyCatalogRequest {
+        type Answer = FeedPage<()>;
+        const KIND: RequestKind = RequestKind::Catalog;
+        const BYTES_MAX: usize = FeedCursor::BYTES_MAX;
+        const TIMEOUT: Duration = timeouts::REQUEST;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_list_is_not_received_from_a_member_that_cannot_read_its_catalog() {
+        let services = TestReplicaServices::new().await;
+        let is_failing = Arc::new(AtomicBool::new(true));
+        let mut table = RequestTable::default();
+        table.serve(&is_failing, |_, _, _: VersionRequest| async {
+            Ok::<_, &str>(PathVersion::default())
+        });
+        table.serve(
+            &is_failing,
+            |is_failing, _, EmptyCatalogRequest(next)| async move {
+                if is_failing.load(Ordering::SeqCst) {
+                    return Err("the disk fails");
+                }
+                Ok(FeedPage {
+                    entries: Vec::new(),
+                    next,
+                    has_more: false,
+                })
+            },
+        );
+        let member = TestMember::join(services.cell.members.peers().unwrap(), table).await;
+        let settings = &services.cell.settings;
+        member
+            .peers
+            .set_state("settings", &settings.current().gossiped_digest())
+            .unwrap();
+        wait_until("settings", || settings.has_arrived_from(member.id())).await;
+
+        let receipt = &services.replicas.receipt;
+        let has_answer = || {
+            !receipt
+                .answers_about(&services.cell.options.volume)
+                .is_empty()
+        };
+        receipt.ask_about_list().await;
+        assert!(!has_answer());
+
+        is_failing.store(false, Ordering::SeqCst);
+        while !has_answer() {
+            receipt.ask_about_list().await;
+        }
     }
 }

@@ -172,7 +172,6 @@ impl RetentionService {
                         .hint("for example: cellfs volume retention --keep-within 30d")
                 })?;
                 check_history(&policy, request.history.as_deref())?;
-                self.presence.require_support("set a policy").await?;
                 Some(PolicySetting {
                     policy,
                     is_default: false,

@@ -1,8 +1,7 @@
 //! Asks the connected members whether they still need content that has expired on this node.
 //!
 //! A member answers from its own view, policy, clock and open files. One wrong clock or one outdated
-//! policy therefore deletes nothing. A release without retention resets the stream, which counts as
-//! a refusal.
+//! policy therefore deletes nothing.
 //!
 //! Invariant: a member consents only with a view that contains the view of the asking node.
 //! Threads: the runtime, with surveys on blocking threads.
@@ -117,7 +116,7 @@ impl ExpiryService {
                 let answer = match answer {
                     Some(Some(flags)) if flags.len() == batch.len() => Ok(flags),
                     Some(None) => Err("has not received the latest commits"),
-                    _ => Err(self.presence.explain_silence(peer)),
+                    _ => Err("does not answer"),
                 };
                 let why = answer.as_ref().err().copied();
                 // Missing knowledge keeps content.

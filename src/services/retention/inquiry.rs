@@ -1,7 +1,7 @@
 //! Questions to connected members: whether they agree to a cut, and which commits they have had for
 //! the whole period of the policy.
 //!
-//! A release without a question resets the stream, which counts as no answer. Threads: the runtime.
+//! Threads: the runtime.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use super::clocks::ClockWatch;
 use super::majority;
-use super::presence::PresenceTracker;
 use crate::blocking::Blocking;
 use crate::inventory::InventoryService;
 use crate::members::MemberService;
@@ -35,7 +34,6 @@ pub(crate) struct CutInquiry {
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) inventory: Arc<InventoryService>,
     pub(crate) mirrors: Arc<MirrorService>,
-    pub(crate) presence: Arc<PresenceTracker>,
     pub(crate) clocks: Arc<ClockWatch>,
     pub(crate) reviews: Mutex<BTreeMap<VolumeName, LastReview>>,
 }
@@ -122,12 +120,9 @@ impl CutInquiry {
         cut: CutRequest,
     ) -> CommandResult<bool> {
         let volume = &cut.volume;
-        let point_ms = cut.point_ms;
         let rule = self.inventory.stored_history_rule(volume);
-        let Some(rule) = rule.filter(|rule| cut.is_allowed_by(rule, clock::now_ms())) else {
-            return Ok(false);
-        };
-        Ok(allows_cut(&self.mirrors, peer, volume, rule, point_ms).await)
+        let is_allowed = rule.is_some_and(|rule| cut.is_allowed_by(&rule, clock::now_ms()));
+        Ok(is_allowed && allows_cut(&self.mirrors, peer, volume).await)
     }
 
     /// Asks whether commits up to `point_ms` may go under `rule` at `now_ms`. Fails with the reason
@@ -156,7 +151,7 @@ impl CutInquiry {
                     "has another policy, or a clock that shows another time; \
                      set the clocks by NTP, and compare `cellfs volume retention` on both nodes"
                 }
-                None => self.presence.explain_silence(peer),
+                None => "does not answer",
             };
             return Err(format!("node {} {why}", self.members.name_of(peer)));
         }

@@ -25,8 +25,8 @@ pub type HeadIds = Vec<[u8; 20]>;
 struct MemberPresence {
     /// When any node last met the member. Meaningless unless the member is absent.
     met_ms: u64,
-    /// The member has run a release with retention.
-    supports_retention: bool,
+    /// Keeps the place of a flag in the file.
+    _unused: bool,
     is_absent: bool,
 }
 
@@ -130,22 +130,6 @@ impl RetentionLedger {
             .collect();
         meetings.sort_by_key(|(_, met_ms)| std::cmp::Reverse(*met_ms));
         meetings
-    }
-
-    /// Records that a member runs a release with retention.
-    pub fn note_support(&mut self, node: NodeId) {
-        let member = self.members.entry(node).or_default();
-        if !std::mem::replace(&mut member.supports_retention, true) {
-            self.mark_changed(SaveUrgency::Now);
-        }
-    }
-
-    /// Returns whether a member was ever seen with a release that has retention.
-    #[must_use]
-    pub fn has_support(&self, node: &NodeId) -> bool {
-        self.members
-            .get(node)
-            .is_some_and(|presence| presence.supports_retention)
     }
 
     /// Records all heads of a member. This node's view must contain the heads.

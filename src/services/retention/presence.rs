@@ -1,6 +1,6 @@
 //! Feeds the retention ledger with what gossip tells of the members, and stores the ledger.
 //!
-//! Each node gossips the key `retention`. The key announces support for retention. Its value lists
+//! Each node gossips the key `retention`. Its value lists
 //! the node's last meeting with each absent member as `SHORT-ID:MILLISECONDS`, so that a node learns
 //! of meetings that took place while the node was away.
 //!
@@ -11,11 +11,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use cellfs_base::config::NodeOptions;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::{clock, durable, jobs};
-use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::record::commit;
 use cellfs_network::peers::{MemberInfo, MemberState, PeerEvent};
 use cellfs_network::replicator::GOSSIPED_HEADS_MAX;
@@ -41,15 +39,12 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const EVENT_DELAY: Duration = Duration::from_millis(200);
 /// Interval for saving changes that are not urgent.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
-/// How long a new policy waits for the gossip of members that have just connected.
-const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The gossiped keys and values of each node.
 type GossipStates = BTreeMap<NodeId, BTreeMap<String, String>>;
 
-/// Keeps track of the members that cannot be asked, and of their releases.
+/// Keeps track of the members that cannot be asked.
 pub struct PresenceTracker {
-    pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) ledger: LedgerStore,
@@ -162,7 +157,7 @@ impl PresenceTracker {
         store.members_changed.notify_one();
     }
 
-    /// Gossips support for retention, and the last meetings with absent members.
+    /// Gossips the last meetings with absent members.
     pub(crate) fn gossip_meetings(&self) {
         let mut meetings = self.ledger.lock().last_meetings();
         meetings.truncate(GOSSIPED_MEETINGS_MAX);
@@ -190,7 +185,6 @@ impl PresenceTracker {
         let states = peers
             .states_with_keys(|key| key == GOSSIP_KEY || key.starts_with(replication::GOSSIP_KEY));
         self.note_presence(&members, &states);
-        self.remember_releases();
         self.gossip_meetings();
         for volume in self.volumes.all() {
             self.note_heads(&volume, &members, &states);
@@ -243,7 +237,6 @@ impl PresenceTracker {
             else {
                 continue;
             };
-            ledger.note_support(member.node);
             for (id, ms) in value.split(' ').filter_map(|word| word.split_once(':')) {
                 if let (Some(node), Ok(ms)) = (by_short_id.get(id), ms.parse()) {
                     ledger.note_meeting(*node, ms);
@@ -269,44 +262,5 @@ impl PresenceTracker {
                     .note_heads(volume.name(), member.node, heads.clone());
             }
         }
-    }
-
-    /// Returns whether a member runs a release with retention, or did so when it was last seen.
-    pub(crate) fn supports_retention(&self, node: NodeId) -> bool {
-        match self.members.peers().filter(|peers| peers.has_state(node)) {
-            Some(peers) => peers.state_value(node, GOSSIP_KEY).is_some(),
-            None => self.ledger.lock().has_support(&node),
-        }
-    }
-
-    /// Says why a member has not answered a request about retention.
-    pub(super) fn explain_silence(&self, peer: NodeId) -> &'static str {
-        if self.supports_retention(peer) {
-            "does not answer"
-        } else {
-            "runs a release without retention; upgrade that node"
-        }
-    }
-
-    /// Fails unless every member is known to run a release with retention.
-    pub(crate) async fn require_support(&self, action: &str) -> CommandResult<()> {
-        let list_unknown = || {
-            let mut members = self.members.others();
-            members.retain(|member| !self.supports_retention(member.node));
-            Vec::from_iter(members.into_iter().map(|member| member.name))
-        };
-        let gossip = self.members.until(|| list_unknown().is_empty());
-        let _judged_below = tokio::time::timeout(GOSSIP_TIMEOUT, gossip).await;
-        let names = list_unknown();
-        if names.is_empty() {
-            return Ok(());
-        }
-        let what = format!(
-            "cannot {action}: these members have not been seen with a release that has \
-             retention: {}",
-            names.join(", ")
-        );
-        Err(CommandError::failed(what)
-            .hint("upgrade and start them, or remove them with: cellfs node forget NODE"))
     }
 }

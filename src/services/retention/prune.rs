@@ -44,8 +44,8 @@ pub struct PruneState {
     /// Held while objects are removed after a cut or purge.
     removal: tokio::sync::Mutex<()>,
     pub(super) removals_changed: tokio::sync::Notify,
-    /// Set once a volume has a cut or a purge. The first release cannot receive such a volume.
-    pub has_removals: Arc<AtomicBool>,
+    /// Set once a volume has a cut or a purge.
+    has_removals: AtomicBool,
 }
 
 /// Tells the user how to finish the purges that have missed versions in the local history.

@@ -5,7 +5,6 @@
 pub(crate) mod erase;
 pub(crate) mod holds;
 pub mod progress;
-mod releases;
 mod small_objects;
 pub(crate) mod wire;
 
@@ -14,21 +13,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cellfs_base::cid::Cid;
+use cellfs_base::config::NodeOptions;
 use cellfs_base::jobs;
 use cellfs_base::path::VolumePath;
 use cellfs_base::{calendar, clock};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::HistoryError;
-use cellfs_network::peers::MemberState;
 use cellfs_volume::Volume;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::removal::{PurgePlan, PurgeSelection};
 
 use self::erase::PurgeEraser;
 use self::progress::{LISTED_MAX, NAMED_MAX, PurgeTracker};
-use self::releases::EARLIER_VERSION;
 use super::commands::PurgeCommand;
-use super::presence::PresenceTracker;
 use super::prune::RepositoryPruner;
 use super::reports::{PurgeOtherPath, PurgeReport, PurgeVersionReport};
 use crate::blocking::Blocking;
@@ -53,7 +50,7 @@ pub(crate) struct PurgeService {
     pub(crate) objects: Arc<ObjectService>,
     pub(crate) replication: Arc<ReplicationService>,
     pub(crate) mirrors: Arc<MirrorService>,
-    pub(crate) presence: Arc<PresenceTracker>,
+    pub(crate) options: Arc<NodeOptions>,
     pub(crate) eraser: Arc<PurgeEraser>,
     pub(crate) pruner: Arc<RepositoryPruner>,
     pub(crate) tracker: Arc<PurgeTracker>,
@@ -173,10 +170,8 @@ impl PurgeService {
         }
         if !request.dry_run {
             volume.limits().require_unprotected(format!("/{path}"))?;
-            ContentDisk(&self.presence.options.state).require_presence()?;
+            ContentDisk(&self.options.state).require_presence()?;
         }
-        self.presence.require_support("purge").await?;
-        self.check_releases(&volume).await?;
         if self.mirrors.has_mirror(volume.name()) {
             let what = format!(
                 "volume {} has a mirror, which would keep the content or bring it back",
@@ -341,33 +336,6 @@ impl PurgeService {
             return Err(CommandError::failed(what).hint(hint));
         }
         Ok(())
-    }
-
-    /// Fails if a member that is not upgraded may have commits that this node lacks.
-    pub(crate) async fn check_releases(self: &Arc<Self>, volume: &Volume) -> CommandResult<()> {
-        let stored = self
-            .blocking(|this| Ok(this.presence.load_releases()))
-            .await?;
-        let is_behind = self.replication.behind(volume.name()) > 0;
-        let mut members = self.members.others();
-        members.retain(|member| {
-            !member.read_only
-                && (is_behind || member.state != MemberState::Alive)
-                && !self.presence.is_upgraded(member, &stored)
-        });
-        if members.is_empty() {
-            return Ok(());
-        }
-
-        let names: Vec<_> = members.into_iter().map(|member| member.name).collect();
-        let what = format!(
-            "nothing was purged: these members were last seen with release {EARLIER_VERSION} and may \
-             have unsent work, of which that release would delete too much: {}",
-            names.join(", ")
-        );
-        Err(CommandError::failed(what).hint(
-            "start them and let them sync, upgrade them, or remove them with: cellfs node forget NODE",
-        ))
     }
 }
 

@@ -54,6 +54,7 @@ impl VolumeWorker<'_> {
             self.make_room_for_part();
             self.retry_failed_batch()?;
         }
+        self.commit_latest_rules()?;
         if matches!(demand.scope, DemandScope::OrderedDirectories) {
             let is_git_running = false;
             return self.commit_branches(demand, &[CommitBranch::Ordered], is_git_running);

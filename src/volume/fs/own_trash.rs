@@ -8,7 +8,6 @@
 
 use std::sync::Arc;
 
-use cellfs_base::format::MergeRules;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::trash::trash_user;
@@ -194,18 +193,13 @@ impl OwnTrash<'_> {
         }
 
         let mut table = self.0.volume.lock();
-        // An older release shows the stored name, and would make a second trash for the same user id.
-        let has_old_members = table
-            .view
-            .rules()
-            .is_some_and(|rules| rules < MergeRules::V4);
         let mut is_taken = false;
         for name in [&names.stored, &names.shown] {
             is_taken |= self
                 .describe(&mut table, FolderName::new(dir, name))?
                 .is_some();
         }
-        if has_old_members || is_taken || self.is_known_by_id(&mut table)? {
+        if is_taken || self.is_known_by_id(&mut table)? {
             return Ok(name);
         }
         Ok(names.stored)

@@ -5,7 +5,6 @@
 //! directory that stores that user's id: another node may run as root, and would show root as the
 //! owner of the new entries. Threads: any, under the lock of the inode table.
 
-use cellfs_base::format::MergeRules;
 use cellfs_model::record::change::{MOUNT_OWNER, MetadataUpdate as Field};
 use cellfs_model::record::model::FileKind;
 
@@ -23,19 +22,13 @@ fn stored_id(id: u32, of_mount: u32, of_directory: Option<u32>) -> Option<u32> {
 }
 
 /// Returns the value that turns the stored id `old` into `new`, if the record has to change.
-pub(super) fn changed_id(
-    table: &InodeTable,
-    old: Option<u32>,
-    new: Option<u32>,
-    of_mount: u32,
-) -> Option<u32> {
+pub(super) fn changed_id(old: Option<u32>, new: Option<u32>, of_mount: u32) -> Option<u32> {
     match (old, new) {
         _ if old == new => None,
         (_, Some(id)) => Some(id),
         // `cp -a` into a user's own directory must not take it from her on other machines.
         (Some(id), None) if id == of_mount && id != 0 => None,
-        _ if table.view.rules() >= Some(MergeRules::V3) => Some(MOUNT_OWNER),
-        _ => Some(of_mount),
+        _ => Some(MOUNT_OWNER),
     }
 }
 
@@ -63,7 +56,7 @@ impl VolumeFs {
         let dir = place.and_then(|(dir, _)| table.inodes.get(dir));
         let dir = dir.unwrap_or(inode).attr;
         let change = |id, old, of_mount, of_directory| {
-            changed_id(table, old, stored_id(id, of_mount, of_directory), of_mount)
+            changed_id(old, stored_id(id, of_mount, of_directory), of_mount)
         };
         let uid = set
             .uid

@@ -250,10 +250,8 @@ impl VolumeFs {
 
         patches.extend(super::patches::note_last_write(id, &n.data));
         let mut fields = vec![Field::SetMode(n.attr.mode), Field::SetMtime(mtime)];
-        fields
-            .extend(changed_id(table, old.attr.uid, n.attr.uid, self.owner.uid).map(Field::SetUid));
-        fields
-            .extend(changed_id(table, old.attr.gid, n.attr.gid, self.owner.gid).map(Field::SetGid));
+        fields.extend(changed_id(old.attr.uid, n.attr.uid, self.owner.uid).map(Field::SetUid));
+        fields.extend(changed_id(old.attr.gid, n.attr.gid, self.owner.gid).map(Field::SetGid));
         fields.extend(Field::diff_xattrs(&old.shown.xattrs, &n.shown.xattrs));
         patches.extend(set_fields(id, fields));
         Ok(patches)

@@ -2,7 +2,6 @@
 //!
 //! [`crate::inodes::name_tenures`] has the rule. Threads: any number of FUSE workers, under the table's lock.
 
-use cellfs_base::format::MergeRules;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::{clock, process_facts};
@@ -60,7 +59,7 @@ impl TenureJudge<'_> {
         at: FolderName<'_>,
     ) -> Option<Tenure> {
         let inode = table.inodes.get(&ino)?;
-        if inode.kind != FileKind::File || table.view.rules() < Some(MergeRules::V4) {
+        if inode.kind != FileKind::File {
             return None;
         }
         let shown = &inode.shown;

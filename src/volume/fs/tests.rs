@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use cellfs_base::format::{CellRules, MergeRules};
+use cellfs_base::format::MergeRules;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_model::record::model::FileKind;
 use cellfs_network::replicator::exchange;
@@ -20,6 +20,7 @@ use super::{
 };
 use crate::VolumeStart;
 use crate::history::view::HeadInfo;
+use crate::history::writer::CommitWriter;
 use crate::inodes::inode::{InodeNumber, ROOT_INO};
 use crate::large::NEVER;
 use crate::{AuthorIdentity, CommitListener, Volume};
@@ -89,16 +90,17 @@ fn volume(dir: &Path, node: u8) -> Arc<Volume> {
     .unwrap()
 }
 
-/// Like [`volume`], in a cell that has switched to the latest merge rules.
-fn switched_volume(dir: &Path, node: u8) -> Arc<Volume> {
+/// Like [`volume`], with a first commit under version 3 of the merge rules.
+fn volume_with_earlier_rules(dir: &Path, node: u8) -> Arc<Volume> {
     let volume = volume(dir, node);
-    follow_switch(&volume);
+    let commit = volume.run_on_worker(|worker| {
+        let view = worker.volume.view();
+        let mut first = worker.next_commit(&view);
+        first.rules = Some(MergeRules::V3);
+        worker.install(&view, &view.new_stage(), first)
+    });
+    commit.unwrap().unwrap();
     volume
-}
-
-fn follow_switch(volume: &Volume) {
-    let rules = CellRules::new(MergeRules::LATEST);
-    volume.store().follow_switch(Arc::new(rules));
 }
 
 thread_local! {
@@ -299,15 +301,11 @@ fn a_wide_tree_is_journaled_as_a_delta_only_after_the_switch_of_the_rules() {
     let name = |number: usize| format!("{number:0250}");
     (0..100).for_each(|number| put(&folder, &name(number), ""));
     a.flush_all().unwrap();
-    for has_switched in [false, true] {
-        if has_switched {
-            follow_switch(&a);
-        }
-        put(&folder, &name(0), &has_switched.to_string());
-        a.flush_all().unwrap();
-        let deltas = metrics::count(OperationLabel::Volume("delta"));
-        assert_eq!(deltas > 0, has_switched);
-    }
+    let count_deltas = || metrics::count(OperationLabel::Volume("delta"));
+    let before = count_deltas();
+    put(&folder, &name(0), "edited");
+    a.flush_all().unwrap();
+    assert!(count_deltas() > before);
     a.stop().unwrap();
 }
 

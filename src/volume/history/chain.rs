@@ -74,15 +74,9 @@ pub trait CommitStorage: Send + Sync {
         None
     }
 
-    /// Returns the merge rules of a commit without parents. Other commits inherit theirs.
-    fn first_rules(&self) -> MergeRules {
-        MergeRules::V2
-    }
-
-    /// Returns whether [`Self::hold`] may get deltas. Earlier releases cannot read them, and refuse the node's state only
-    /// after the switch to version 3 of the merge rules.
+    /// Returns whether [`Self::hold`] may get deltas.
     fn allows_deltas(&self) -> bool {
-        self.first_rules() >= MergeRules::V3
+        false
     }
 }
 
@@ -257,7 +251,7 @@ impl PreparedCommit {
             seconds: context.author_seconds(self.stamp),
             message,
             placed: merge_view::placed_files(context.source(stage), &self.state, changes)?,
-            rules: self.rules.unwrap_or_else(|| context.disk.first_rules()),
+            rules: self.rules.unwrap_or(MergeRules::LATEST),
         };
         self.content = Some(merge_view::write_content_commit(stage, new)?);
         Ok(())
@@ -383,7 +377,7 @@ pub fn make_durable(
     let mut tips = peeled_commits(stage, &roots)?;
     tips.extend(s.keep_commit.into_iter().chain(author_time));
     let rules = s.rules.max(base.rules());
-    let rules = rules.unwrap_or_else(|| context.disk.first_rules());
+    let rules = rules.unwrap_or(MergeRules::LATEST);
     let new = record_commit::NewRecordCommit {
         head: record_commit::RecordHeader {
             stamp: s.stamp,

@@ -9,7 +9,6 @@ mod times;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use cellfs_base::format::{CellRules, MergeRules};
 use cellfs_base::id::{FileId, NodeId, Oid, VolumeName};
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
@@ -56,9 +55,6 @@ pub struct VolumeStore {
     /// The latest table of refs, with the id of the blob that the table was derived from.
     ref_table: Mutex<Option<(Oid, Arc<RefTable>)>>,
     arrivals: times::ArrivalWatch,
-    /// The merge rules of the cell. Absent during recovery, so that a
-    /// repeated recovery makes the same commit.
-    cell_rules: OnceLock<Arc<CellRules>>,
     /// Set on a node that keeps backups.
     pub(crate) deletion_guard: OnceLock<Box<dyn DeletionGuard>>,
 }
@@ -86,15 +82,8 @@ impl VolumeStore {
             graph: GraphCache::with_landmarks(landmarks),
             ref_table: Mutex::default(),
             arrivals: times::ArrivalWatch::default(),
-            cell_rules: OnceLock::new(),
             deletion_guard: OnceLock::new(),
         }
-    }
-
-    /// Gives the volume's first commit the merge rules that the cell has by then. From version 3 on, the journal may also
-    /// hold deltas.
-    pub fn follow_switch(&self, cell_rules: Arc<CellRules>) {
-        self.cell_rules.get_or_init(|| cell_rules);
     }
 
     pub(crate) fn view(&self) -> View {
@@ -248,8 +237,7 @@ impl CommitStorage for VolumeStore {
         self.own_commit_ms(stamp)
     }
 
-    fn first_rules(&self) -> MergeRules {
-        let rules = self.cell_rules.get().map(|rules| rules.get());
-        rules.unwrap_or_default()
+    fn allows_deltas(&self) -> bool {
+        true
     }
 }

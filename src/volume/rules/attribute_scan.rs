@@ -17,7 +17,6 @@ use super::ignore::text::{check_cellfsignore, check_gitignore};
 use super::ignore::{LOCAL_RULES_FILE, linked_name};
 use super::media::{MEDIA_THRESHOLD_BYTES, has_media_extension, has_media_rule};
 use super::tree_summaries::TreeSummaries;
-use crate::history::paths::ViewPathResolver;
 use crate::history::view::View;
 use crate::{Volume, VolumeResult};
 
@@ -157,15 +156,6 @@ pub fn check_merge_encoding(volume: &Volume, path: &[u8]) -> VolumeResult<Option
         return Ok(None);
     };
     let bytes = view.stage.get(&id, ObjectKind::Blob)?;
-    if text_file::has_utf16_mark(&bytes) {
-        return Ok(Some("UTF-16 text is not merged; save the file as UTF-8"));
-    }
-    let is_marked_json = bytes.starts_with(text_file::UTF8_BOM)
-        && view.rules() == Some(cellfs_base::format::MergeRules::V2)
-        && ViewPathResolver::new(volume, &view)
-            .attribute(path, "merge")?
-            .as_deref()
-            == Some("json");
-    Ok(is_marked_json
-        .then_some("JSON with a byte-order mark is not merged; save the file without the mark"))
+    Ok(text_file::has_utf16_mark(&bytes)
+        .then_some("UTF-16 text is not merged; save the file as UTF-8"))
 }

@@ -110,7 +110,6 @@ pub(crate) async fn create(request: &PageRequest) -> PageResult<ActionOutcome> {
         (copyable(created.secret.as_deref().unwrap_or_default()))
         @if created.is_scope_missing { p { "Its path does not exist yet." } }
         (unreached(&created.unreached, "The token works there after they reconnect."))
-        (unreached(&created.outdated, "The token works there after an upgrade."))
     };
     Ok(ActionOutcome::done(PageAddress::new("tokens"), &message))
 }

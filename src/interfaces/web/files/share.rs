@@ -130,7 +130,6 @@ pub(crate) async fn create(place: &VolumePlace<'_>) -> PageResult<ActionOutcome>
         }
         @if link.reach.self_signed { p { "The certificate is self-signed, so a browser warns once." } }
         (unreached(&link.created.unreached, "The link works on this node, and those machines learn of it when they reconnect."))
-        (unreached(&link.created.outdated, "The link works on this node, but those machines refuse it until they are upgraded."))
         p { a href=(PageAddress::new("tokens")) { "See or revoke the links" } }
     };
     let color = if is_open { "green" } else { "yellow" };

@@ -157,7 +157,7 @@ impl TunnelHub {
         let tls = TlsConnector::from(Arc::new(config));
         let mut stream = tls.connect(ServerName::from(addr.ip()), stream).await?;
         if stream.get_ref().1.alpn_protocol() != Some(ALPN_TUNNEL) {
-            return Err(io::Error::other("its release needs UDP"));
+            return Err(io::Error::other("it takes no tunnel on this port"));
         }
         stream.write_u16(own_port).await?;
         stream.flush().await?;

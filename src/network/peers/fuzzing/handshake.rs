@@ -11,14 +11,12 @@ use serde::de::DeserializeOwned;
 use crate::frame;
 use crate::peers::error::PeerRefusal;
 use crate::peers::joining::grant::{
-    JoinGrant, JoinMethod, JoinRequest, JoinResponse, KNOWS_READ_ONLY, REQUEST_BYTES_MAX,
-    RESPONSE_BYTES_MAX,
+    JoinGrant, JoinMethod, JoinRequest, JoinResponse, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX,
 };
 use crate::peers::joining::pending::{self, PendingJoiners};
 use crate::peers::joining::ticket::NodeAddr;
 use crate::peers::links::hello::{
-    HELLO_BYTES_MAX, HelloMessage, PROTOCOL_VERSION, ProtocolPreamble, SCALABLE_MARK,
-    check_membership,
+    HELLO_BYTES_MAX, HelloMessage, PROTOCOL_VERSION, ProtocolPreamble, check_membership,
 };
 use crate::peers::membership::cell::sanitize_name;
 use crate::peers::membership::key::{self, NodeKey};
@@ -155,7 +153,7 @@ pub fn hello_seeds() -> Vec<Vec<u8>> {
         encode_opening(&HelloMessage {
             cell: CELL.log.cell(),
             chain,
-            addrs: [sample_addrs(), vec![SCALABLE_MARK]].concat(),
+            addrs: sample_addrs(),
             boot: 1,
             digest: CELL.log.digest(),
             release: "1.0.0".to_owned(),
@@ -182,7 +180,11 @@ pub fn check_join(bytes: &[u8]) -> bool {
     // The name of a waiting joiner reaches the other members as text.
     let name = sanitize_name(&request.name, CELL.newcomer);
     assert!((1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control));
-    let addr = request.addrs.first().copied().unwrap_or(KNOWS_READ_ONLY);
+    let addr = request
+        .addrs
+        .first()
+        .copied()
+        .unwrap_or_else(|| sample_addrs()[0]);
     let waiting = PendingJoiners::default().register(CELL.newcomer, name, addr, || "a".repeat(25));
     let waiting = waiting.expect("the list has room");
     let gossiped = pending::from_text(&pending::to_text(&waiting)).expect("the text parses");

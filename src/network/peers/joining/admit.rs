@@ -106,8 +106,6 @@ async fn read_join_request(
     let mut request: JoinRequest = read_frame(&mut recv, REQUEST_BYTES_MAX)
         .await
         .map_err(|_| HandshakeAbort::Refuse(PeerRefusal::Malformed))?;
-    let known = core.config.check_rule_marks(&request.addrs);
-    known.map_err(HandshakeAbort::Refuse)?;
     request.addrs.truncate(ADDRS_MAX);
     let name = &mut request.name;
     name.truncate(name.floor_char_boundary(NODE_NAME_BYTES_MAX));
@@ -162,7 +160,7 @@ async fn by_code(
     let offered = if forgotten {
         Err(PeerRefusal::Forgotten)
     } else if core.config.is_named_cell {
-        // Every release explains this refusal with the advice to use a ticket.
+        // This refusal advises the joiner to use a ticket.
         Err(PeerRefusal::NotMember)
     } else {
         let code = || pending::code(joiner, core.me, &tag);

@@ -4,7 +4,7 @@
 //! the node ids and the role. A man in the middle cannot replay a proof in a different session, and
 //! a proof does not help to guess the token.
 
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::SocketAddr;
 
 use cellfs_base::id::NodeId;
 use serde::{Deserialize, Serialize};
@@ -22,10 +22,6 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 48 << 20;
 pub(crate) const GRANT_NODES_MAX: usize = 64;
 /// TLS exporter label for deriving the session secret.
 pub(crate) const EXPORTER_LABEL: &[u8] = b"cellfs join v1";
-/// The first address of a joiner that can be a read-only member. The request has no room for a new
-/// field, and every release ignores addresses with port 0.
-pub(crate) const KNOWS_READ_ONLY: SocketAddr =
-    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0));
 
 /// How the joiner authenticates.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -39,20 +35,18 @@ pub(crate) enum JoinMethod {
     },
     /// A user compares pairing codes.
     Code,
-    /// The joiner knows a token whose issuer is unreachable. The first release refuses this
-    /// variant as malformed.
+    /// The joiner knows a token whose issuer is unreachable.
     Signed {
         name: TokenName,
         /// The signature of [`session_challenge`] by [`InviteToken::signing_key`].
         signature: Vec<u8>,
     },
-    /// The joiner has an issued secret. Earlier releases refuse this variant as malformed.
+    /// The joiner has an issued secret.
     Secret {
         /// The signature of [`session_challenge`] by the secret's key.
         signature: Vec<u8>,
     },
     /// The caller does not join. One of the two nodes refuses the other, and they exchange their revocations.
-    /// Earlier releases refuse this variant as malformed.
     Revocations,
 }
 

@@ -14,9 +14,9 @@ use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
 use super::grant::{
-    EXPORTER_LABEL, JoinGrant, JoinMethod, JoinRequest, JoinResponse, KNOWS_READ_ONLY,
-    PairingConfirmation, PairingOffer, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, constant_time_eq,
-    issuer_proof, joiner_proof, session_challenge,
+    EXPORTER_LABEL, JoinGrant, JoinMethod, JoinRequest, JoinResponse, PairingConfirmation,
+    PairingOffer, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, constant_time_eq, issuer_proof,
+    joiner_proof, session_challenge,
 };
 use super::nodeinfo::fetch_node_info;
 use super::pending::{self, PENDING_TIME};
@@ -236,12 +236,7 @@ impl<'a> JoinClient<'a> {
         let request = JoinRequest {
             method,
             name: self.config.name.clone(),
-            addrs: [
-                &[KNOWS_READ_ONLY],
-                &self.config.reach.advertise[..],
-                &self.config.rule_marks(),
-            ]
-            .concat(),
+            addrs: self.config.reach.advertise.clone(),
         };
         let exchange = async {
             let (mut send, mut recv) = conn.open_bi().await?;
@@ -264,13 +259,8 @@ impl<'a> JoinClient<'a> {
     ) -> JoinOutcome {
         let prove = |kind| self.prove_token(to, token, cell, kind);
         match prove(TokenProof::ForIssuer).await {
-            Err(PeersError::Refused(PeerRefusal::IssuerUnreachable)) => {}
-            outcome => return outcome,
-        }
-        match prove(TokenProof::ForAnyMember).await {
-            // The member runs the first release, in which only the issuer redeems a ticket.
-            Err(PeersError::Refused(PeerRefusal::Malformed)) => {
-                Err(PeerRefusal::IssuerUnreachable.into())
+            Err(PeersError::Refused(PeerRefusal::IssuerUnreachable)) => {
+                prove(TokenProof::ForAnyMember).await
             }
             outcome => outcome,
         }

@@ -13,8 +13,7 @@ use cellfs_base::timeouts;
 
 use super::grant::{
     EXPORTER_LABEL, ForwardedJoin, GRANT_NODES_MAX, JoinGrant, JoinMethod, JoinRequest,
-    JoinResponse, KNOWS_READ_ONLY, REQUEST_BYTES_MAX, constant_time_eq, joiner_proof,
-    session_challenge,
+    JoinResponse, REQUEST_BYTES_MAX, constant_time_eq, joiner_proof, session_challenge,
 };
 use super::invites::InviteLedger;
 use super::ticket::TokenName;
@@ -28,7 +27,6 @@ use crate::peers::error::PeerRefusal;
 use crate::peers::membership::cell;
 use crate::peers::membership::key;
 use crate::peers::membership::membership_log::MemberStatus;
-use crate::peers::membership::role::MemberRole;
 use crate::peers::wire::{read_frame, write_frame};
 
 /// Redeems a token for a joiner connected to the member `via`.
@@ -122,10 +120,6 @@ async fn admit_joiner(
         .name
         .role(terms.issuer)
         .ok_or(PeerRefusal::TokenWrong)?;
-    if role != MemberRole::Admin && !request.addrs.contains(&KNOWS_READ_ONLY) {
-        // An older joiner shows this refusal as advice to upgrade. The ticket stays unused.
-        return Err(PeerRefusal::Malformed);
-    }
     match core.with_log(|log| log.status(joiner).cloned()) {
         Some(MemberStatus::Forgotten { .. }) => return Err(PeerRefusal::Forgotten),
         Some(MemberStatus::Member { .. }) => return Ok(grant(core)),

@@ -4,8 +4,7 @@
 //! truncated or mistyped line from a wrong token. A token holds a prefix of the issuer's key, so
 //! any member can forward the token to the issuer.
 //!
-//! The token for a reader or a writer holds that prefix with some bits inverted. Older releases find no
-//! issuer for such a token, so they cannot redeem it for a certificate with full rights.
+//! The token for a reader or a writer holds that prefix with some bits inverted.
 
 use std::collections::HashSet;
 use std::fmt;

@@ -1,7 +1,6 @@
 //! Replicates ticket verifiers to all members and stores them.
 //!
 //! The verifiers are a replicated set. The issuer of a ticket also offers them to every peer at once.
-//! Nodes of the first release drop an offer.
 
 use std::io;
 use std::sync::Arc;

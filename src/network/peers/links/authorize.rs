@@ -1,14 +1,11 @@
 //! Runs the membership handshake for this node, and decides whether the peer gets a link.
 
-use std::sync::atomic::Ordering;
-
 use cellfs_base::clock;
+use cellfs_base::sync::lock;
 
 use super::hello::{
-    CompletedHandshake, HandshakeError, HelloMessage, ORDERING_MARK, PACKED_MARK, PeerHandshake,
-    RESUME_MARK, ROUTES_MARK, SCALABLE_MARK, SLICES_MARK, check_membership,
+    CompletedHandshake, HandshakeError, HelloMessage, PeerHandshake, check_membership,
 };
-use super::merge_rules;
 use crate::peers::connections::transport::QuicConnection;
 use crate::peers::core::PeerContext;
 use crate::peers::error::PeerRefusal;
@@ -25,20 +22,22 @@ impl PeerContext {
             hello: self.own_hello(),
             authorize: &|_, hello| self.authorize(conn, hello),
         };
-        greeter.run(conn).await
+        let outcome = greeter.run(conn).await;
+        // A member that only dials, as from behind a router, must be named too.
+        if let Err(HandshakeError::Refusing(PeerRefusal::Version { theirs, ours })) = outcome
+            && self.is_member(conn.node())
+        {
+            let mirrored = PeerRefusal::Version {
+                theirs: ours,
+                ours: theirs,
+            };
+            lock(&self.refusals).insert(conn.node(), mirrored);
+        }
+        outcome
     }
 
     fn own_hello(&self) -> HelloMessage {
-        let mut addrs = self.own_addrs();
-        addrs.extend([
-            SCALABLE_MARK,
-            RESUME_MARK,
-            ROUTES_MARK,
-            PACKED_MARK,
-            SLICES_MARK,
-        ]);
-        addrs.extend(self.config.rule_marks());
-        addrs.extend(self.config.knows_ordering.then_some(ORDERING_MARK));
+        let addrs = self.own_addrs();
         self.with_log(|log| HelloMessage {
             cell: self.cell,
             chain: log.chain(self.me),
@@ -59,18 +58,6 @@ impl PeerContext {
             return Err(PeerRefusal::Busy);
         }
         self.with_log(|log| check_membership(log, node, hello))?;
-        merge_rules::check_hello(self, node, &hello.addrs)?;
-
-        let lacks_removals = self.config.refuses_first_release.load(Ordering::Relaxed)
-            && !hello.addrs.contains(&SCALABLE_MARK);
-        let lacks_ordering = self.config.needs_ordering.load(Ordering::Relaxed)
-            && !hello.addrs.contains(&ORDERING_MARK)
-            && self.may_write(node);
-        if lacks_removals || lacks_ordering {
-            // Those releases show this refusal as "install the same release of cellfs on both".
-            return Err(PeerRefusal::Malformed);
-        }
-
         clones::check_start(self, node, hello.boot, conn.addr())
     }
 }

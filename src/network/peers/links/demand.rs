@@ -24,7 +24,6 @@ use crate::peers::membership::key::take_random;
 use crate::peers::routing::forwarding::{carries_routes, read_link_lists};
 use crate::peers::routing::mesh::{self, LinkList};
 use crate::peers::routing::route::HopId;
-use crate::peers::spreading::gossip::KEY_ADDRS;
 
 /// Gathers the changes for one plan.
 const PLAN_DELAY: Duration = Duration::from_millis(200);
@@ -157,13 +156,13 @@ pub(super) fn finish_link(core: &PeerContext, link: &Arc<PeerLink>) {
 }
 
 /// Ends a second connection to the same process, which is not the member's link. Returns whether the connection stays
-/// open for its last requests. An older release may still close its end at once.
+/// open for its last requests.
 pub(crate) fn finish_duplicate(core: &PeerContext, link: &Arc<PeerLink>) -> bool {
     let is_large = core.demand.is_large();
     let lingers = core.link(link.node).is_some_and(|current| {
         // In a small cell, a node dials a second time only after it has given up the first connection.
         let have_both_dialled = current.conn.is_dialler() != link.conn.is_dialler();
-        current.boot == link.boot && link.knows_routes && (have_both_dialled || is_large)
+        current.boot == link.boot && (have_both_dialled || is_large)
     });
     if lingers {
         close_when_quiet(link, CloseReason::Duplicate);
@@ -230,17 +229,8 @@ pub(crate) fn update_plan(core: &PeerContext, last_probe: &mut Instant) -> bool 
         mesh::follow_links(HopId::of(link.node), &lists, &mut unreached);
     }
     let is_reached = |node: &NodeId| !unreached.contains(&HopId::of(*node));
-    // An older release gossips no links, and expects a link to every member.
-    let mut old = Vec::new();
-    let mut dialable = Vec::new();
-    for node in others
-        .iter()
-        .filter(|other| !core.addrs_of(**other).is_empty())
-    {
-        let is_old =
-            !lists.contains_key(&HopId::of(*node)) && core.gossip.value(*node, KEY_ADDRS).is_some();
-        if is_old { &mut old } else { &mut dialable }.push(*node);
-    }
+    let mut dialable = others.clone();
+    dialable.retain(|other| !core.addrs_of(*other).is_empty());
 
     let plan = &mut *lock(&core.demand.plan);
     plan.failed
@@ -251,7 +241,7 @@ pub(crate) fn update_plan(core: &PeerContext, last_probe: &mut Instant) -> bool 
         .iter()
         .partition(|member| plan.failed.contains(member));
     let mut wanted = mesh::choose_neighbours(core.me, &answering);
-    wanted.extend(old.iter().chain(&plan.lost));
+    wanted.extend(&plan.lost);
     let mut retried: Vec<NodeId> = failed;
     retried.retain(|member| links.is_empty() || is_reached(member));
     let turn = clock::now_ms() / 1000 / PLAN_INTERVAL.as_secs();
@@ -306,8 +296,7 @@ fn give_up_idle_links(
     links: Vec<Arc<PeerLink>>,
 ) {
     let (idle, kept): (Vec<_>, Vec<_>) = links.into_iter().partition(|link| {
-        let is_surplus =
-            link.conn.is_dialler() && link.knows_routes && !plan.wanted.contains(&link.node);
+        let is_surplus = link.conn.is_dialler() && !plan.wanted.contains(&link.node);
         is_surplus && link.usage.is_idle_for(core.config.link_idle_max)
     });
     if idle.is_empty() {

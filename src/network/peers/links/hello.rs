@@ -4,7 +4,7 @@
 //! against the local log. The dialler sends nothing further before checking the acceptor's
 //! certificate. The handshake takes at most [`QuicConnection::hello_timeout`].
 
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use cellfs_base::clock;
@@ -24,29 +24,11 @@ use crate::peers::wire::{read_frame, write_frame};
 pub const PROTOCOL_VERSION: u16 = cellfs_base::format::PEER_PROTOCOL;
 /// Maximum size of a hello: a certificate chain and a few addresses.
 pub(crate) const HELLO_BYTES_MAX: usize = 64 << 10;
-/// Among a hello's addresses, says that the sender understands the messages of a large cell. Older
-/// releases skip every address with port 0.
-pub(crate) const SCALABLE_MARK: SocketAddr =
-    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 1), 0));
-/// Like [`SCALABLE_MARK`]; says that the sender can compress and resume transfers.
-pub(crate) const RESUME_MARK: SocketAddr =
-    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 2), 0));
-/// Like [`SCALABLE_MARK`]; says that the sender takes forwarded packets and reports of its address.
-pub(crate) const ROUTES_MARK: SocketAddr =
-    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 3), 0));
-/// Like [`SCALABLE_MARK`]; says that the sender respects ordered directories and the limits of volumes.
-pub(crate) const ORDERING_MARK: SocketAddr =
-    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 4), 0));
-/// Like [`SCALABLE_MARK`]; says that the sender takes objects as the zlib streams of their packs.
-pub(crate) const PACKED_MARK: SocketAddr =
-    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 7), 0));
-/// Like [`SCALABLE_MARK`]; says that the sender can send a long history in slices.
-pub(crate) const SLICES_MARK: SocketAddr =
-    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 8), 0));
 /// Start of every first frame.
 const MAGIC: [u8; 6] = *b"cellfs";
 
-/// The first frame on a connection. The format must never change.
+/// The first frame on a connection. This frame and [`PeerRefusal::Version`] are all that nodes of different protocols
+/// exchange, so their formats must never change.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ProtocolPreamble {
     magic: [u8; 6],
@@ -90,18 +72,6 @@ pub(crate) struct CompletedHandshake {
     pub(crate) hello: HelloMessage,
     /// The remote clock minus the local clock.
     pub(crate) skew_ms: i64,
-    /// Whether the hello had the [`SCALABLE_MARK`].
-    pub(crate) is_scalable: bool,
-    /// Whether the hello had the [`RESUME_MARK`].
-    pub(crate) can_resume: bool,
-    /// Whether the hello had the [`ROUTES_MARK`].
-    pub(crate) knows_routes: bool,
-    /// Whether the hello had the [`ORDERING_MARK`].
-    pub(crate) knows_ordering: bool,
-    /// Whether the hello had the [`PACKED_MARK`].
-    pub(crate) takes_packed: bool,
-    /// Whether the hello had the [`SLICES_MARK`].
-    pub(crate) can_slice: bool,
     pub(crate) control: LinkControlStream,
 }
 
@@ -249,24 +219,12 @@ fn complete_handshake(
     skew_ms: i64,
     control: LinkControlStream,
 ) -> CompletedHandshake {
-    let is_scalable = hello.addrs.contains(&SCALABLE_MARK);
-    let can_resume = hello.addrs.contains(&RESUME_MARK);
-    let knows_routes = hello.addrs.contains(&ROUTES_MARK);
-    let takes_packed = hello.addrs.contains(&PACKED_MARK);
-    let knows_ordering = hello.addrs.contains(&ORDERING_MARK);
-    let can_slice = hello.addrs.contains(&SLICES_MARK);
     hello.addrs.truncate(ADDRS_MAX);
     let printable = hello.release.chars().filter(|c| !c.is_control());
     hello.release = printable.take(40).collect();
     CompletedHandshake {
         hello,
         skew_ms,
-        is_scalable,
-        can_resume,
-        knows_routes,
-        knows_ordering,
-        takes_packed,
-        can_slice,
         control,
     }
 }

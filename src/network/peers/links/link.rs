@@ -74,18 +74,6 @@ pub(crate) struct PeerLink {
     pub(crate) boot: u64,
     pub(crate) skew_ms: i64,
     pub(crate) release: String,
-    /// Whether the member understands the messages of a large cell.
-    pub(crate) is_scalable: bool,
-    /// Whether the member can compress and resume transfers.
-    pub(crate) can_resume: bool,
-    /// Whether the member takes forwarded packets and reports of its address.
-    pub(crate) knows_routes: bool,
-    /// Whether the peer respects ordered directories and the limits of volumes.
-    pub(crate) knows_ordering: bool,
-    /// Whether the member takes objects as the zlib streams of their packs.
-    pub(crate) takes_packed: bool,
-    /// Whether the peer can send a long history in slices.
-    pub(crate) can_slice: bool,
     pub(crate) observed: Mutex<ObservedAddrs>,
     pub(crate) usage: Arc<LinkUsage>,
     pub(crate) throttle: LinkThrottle,
@@ -134,12 +122,6 @@ impl PeerLink {
             boot: handshake.hello.boot,
             skew_ms: handshake.skew_ms,
             release: handshake.hello.release,
-            is_scalable: handshake.is_scalable,
-            can_resume: handshake.can_resume,
-            knows_routes: handshake.knows_routes,
-            knows_ordering: handshake.knows_ordering,
-            takes_packed: handshake.takes_packed,
-            can_slice: handshake.can_slice,
             observed: Mutex::default(),
             usage: LinkUsage::new(),
             bulk: Arc::default(),

@@ -362,7 +362,7 @@ mod tests {
 
     #[test]
     fn a_restored_node_repeats_no_generation_of_the_same_second() {
-        // The backup is from an earlier release, from this second, or from a clock that was a little ahead.
+        // The backup has no time, is from this second, or from a clock that was a little ahead.
         let earlier = [0, 30_000].map(|ms| generation_after(0, NOW_MS + ms));
         for in_backup in earlier.into_iter().chain([NOW_MS / 1000]) {
             let [lost, restored] = [100, 200].map(|ms| generation_after(in_backup, NOW_MS + ms));

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cellfs_base::clock;
-use cellfs_base::format::MergeRules;
 use cellfs_base::id::NodeId;
 
 use super::role::MemberRole;
@@ -40,10 +39,6 @@ impl PeerNetwork {
         expires: Duration,
     ) -> Result<InviteTicket, PeersError> {
         self.may_invite()?;
-        // The switch of the merge rules keeps out the releases that take a writer for a stranger.
-        if role == MemberRole::Writer && self.cell_rules() < MergeRules::V3 {
-            return Err(PeersError::TooOldForWriters);
-        }
 
         let token = InviteToken::generate(self.core.me, role)?;
         let now_s = clock::now_ms() / 1000;

@@ -206,7 +206,6 @@ fn member_info(
 /// Gossips the local addresses, the links, and the name if the certificate has only its beginning.
 pub(crate) fn publish(core: &PeerContext) {
     let addrs: Vec<String> = core.own_addrs().iter().map(ToString::to_string).collect();
-    // Whoever sees the addresses without the links takes the node for an older release.
     forwarding::publish(core);
     core.gossip.set_own(KEY_ADDRS, Some(addrs.join(",")));
     if core.config.name.len() > NODE_NAME_BYTES_MAX {

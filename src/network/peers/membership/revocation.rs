@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cellfs_base::format::MergeRules;
 use cellfs_base::id::NodeId;
 use cellfs_base::{clock, timeouts};
 
@@ -155,12 +154,6 @@ impl PeerNetwork {
     pub fn is_in_dispute(&self, node: NodeId) -> bool {
         let mut disputes = self.list_disputes().into_iter();
         disputes.any(|dispute| dispute.accuser == node || dispute.accused == node)
-    }
-
-    /// Returns the merge rules to which the cell has switched. It has no node that lacks them.
-    #[must_use]
-    pub fn cell_rules(&self) -> MergeRules {
-        self.core.config.cell_rules.get()
     }
 
     /// Returns how far the acts of each key with a certificate count.

@@ -125,7 +125,7 @@ async fn call(core: &PeerContext, peer: NodeId, attempt: u32) -> io::Result<()> 
     let request = JoinRequest {
         method: JoinMethod::Revocations,
         name: String::new(),
-        addrs: core.config.rule_marks(),
+        addrs: Vec::new(),
     };
     let exchange = async {
         let (mut send, mut recv) = conn.open_bi().await?;

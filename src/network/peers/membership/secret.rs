@@ -1,7 +1,7 @@
 //! Membership by a shared secret, and the replacement of that secret.
 //!
 //! A chosen secret is the cell's own key, so its holder signs a certificate without asking anybody.
-//! A replacement is a `Forget` of the old secret's key, which every release enforces. Its note names
+//! A replacement is a `Forget` of the old secret's key. Its note names
 //! the next secret, which is no key of the certificate chain: its holder asks a member for admission.
 //!
 //! Invariant: neither the log nor any message contains a secret.

@@ -35,8 +35,7 @@ pub(crate) enum StatementBody {
     Forget(ForgetStatement),
     /// `subject` leaves voluntarily.
     Leave(LeaveStatement),
-    /// `issuer` admits `subject` as a member that may sign nothing but its own `Leave`. Older
-    /// releases cannot decode this variant, so they treat the subject as a stranger.
+    /// `issuer` admits `subject` as a member that may sign nothing but its own `Leave`.
     ReadOnlyCertificate(MemberCertificate),
     /// Like [`Self::ReadOnlyCertificate`], for a member whose commits count.
     WriterCertificate(MemberCertificate),

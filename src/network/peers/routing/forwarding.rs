@@ -101,7 +101,7 @@ impl ForwardingState {
 
 /// Returns whether a link can be a step of a route.
 pub(crate) fn carries_routes(link: &PeerLink) -> bool {
-    link.knows_routes && !link.conn.is_forwarded()
+    !link.conn.is_forwarded()
 }
 
 /// Gossips the direct links of this node.

@@ -31,7 +31,7 @@ pub(crate) struct ObservedAddrs {
 /// Tells a member its address, if that is news.
 pub(crate) fn report(link: &PeerLink) {
     let addr = link.conn.udp_addr();
-    if let Some(addr) = addr.filter(|addr| link.knows_routes && !addr.ip().is_loopback())
+    if let Some(addr) = addr.filter(|addr| !addr.ip().is_loopback())
         && lock(&link.observed).theirs.replace(addr) != Some(addr)
     {
         link.send_observed_addr(wire::encode(&addr).into());

@@ -1,7 +1,5 @@
 //! Tests for admission and for the reasons of refusals.
 
-use cellfs_base::format::{CellRules, MergeRules};
-
 use super::*;
 use crate::peers::error::PeerRefusal;
 use crate::peers::links::hello::PROTOCOL_VERSION;
@@ -205,74 +203,11 @@ async fn version_mismatch_names_both_versions() {
         )
     };
     until("refused", || c.saw(versions) > 0).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_release_is_refused_while_directories_are_ordered() {
-    let a = PeerTestNode::found("a").await;
-    let mut old = PeerTestNode::join("old", &a.ticket(1).await).await;
-    let needs_ordering = |is_needed| {
-        a.config
-            .needs_ordering
-            .store(is_needed, std::sync::atomic::Ordering::Relaxed);
+    let mirrored = PeerRefusal::Version {
+        theirs: PROTOCOL_VERSION + 1,
+        ours: PROTOCOL_VERSION,
     };
-    needs_ordering(true);
-    old.config.knows_ordering = false;
-    let old = old.restart().await;
-    until("refused", || {
-        old.saw(|event| {
-            matches!(
-                event,
-                PeerEvent::Refused {
-                    reason: PeerRefusal::Malformed,
-                    ..
-                }
-            )
-        }) > 0
-    })
-    .await;
-    assert!(!old.has_link(&a));
-    needs_ordering(false);
-    let old = old.restart().await;
-    until("linked", || old.has_link(&a)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_switch_of_the_merge_rules_spreads_and_refuses_older_releases() {
-    for pair in MergeRules::ALL.windows(2) {
-        check_switch(pair[0], pair[1]).await;
-    }
-}
-
-async fn check_switch(earlier: MergeRules, later: MergeRules) {
-    let refused = |node: &PeerTestNode, why: PeerRefusal| {
-        node.saw(|event| matches!(event, PeerEvent::Refused { reason, .. } if *reason == why)) > 0
-    };
-    let a = PeerTestNode::found("a").await;
-    let mut old = PeerTestNode::join("old", &a.ticket(1).await).await;
-    old.config.known_rules = earlier;
-    let old = old.restart().await;
-    until("known as old", || {
-        a.has_link(&old) && a.peers.rules_known_to(old.peers.node()) == Some(earlier)
-    })
-    .await;
-
-    // A machine that has switched alone must wait while the cell has a connected old member.
-    let mut late = PeerTestNode::join("late", &a.ticket(1).await).await;
-    late.config.cell_rules = Arc::new(CellRules::new(later));
-    let late = late.restart().await;
-    until("held off", || refused(&late, PeerRefusal::AwaitsUpgrade)).await;
-    assert!(a.peers.cell_rules() < later);
-
-    old.peers.set_paused(true);
-    until("followed", || a.peers.cell_rules() == later).await;
-    old.peers.set_paused(false);
-    let too_old = PeerRefusal::Version {
-        theirs: later.number().into(),
-        ours: earlier.number().into(),
-    };
-    until("refused", || refused(&old, too_old.clone())).await;
-    assert!(!old.has_link(&a));
+    assert_eq!(a.peers.refusals().get(&c.id()), Some(&mirrored));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -55,15 +55,14 @@ impl ChunkRest {
     }
 }
 
-/// Returns what earlier requests have brought of the chunk, if the peer can send the rest.
+/// Returns what earlier requests have brought of the chunk.
 pub(super) async fn read_beginning(
     shared: &TransferContext,
     of: &ChunkDownload,
-    can_resume: bool,
 ) -> Option<Vec<u8>> {
     let chunks = shared.storage.chunks(&of.entry.name.0)?;
     let chunk = of.chunk;
-    if !can_resume || !chunks.partial.has(&chunk.id) {
+    if !chunks.partial.has(&chunk.id) {
         return None;
     }
     let read = tasks::spawn_blocking(move || chunks.partial.read(&chunk.id));

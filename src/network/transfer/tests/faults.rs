@@ -231,13 +231,9 @@ async fn malformed_requests_are_ignored() {
     for (bytes, answer) in [
         (encode_request(&held).unwrap(), Some(vec![0; 3])),
         (encode_request(&piece).unwrap(), Some(vec![0])),
-        (
-            encode_request(&ChunkRestRequest(piece, 1)).unwrap(),
-            Some(vec![0]),
-        ),
         (b"\x05\0\0\0\x03xxxx".to_vec(), None),
-        (b"\0\0\0\0\x04".to_vec(), None),
-        (b"\x09\0\0\0\x04".to_vec(), None),
+        (b"\0\0\0\0\x21".to_vec(), None),
+        (b"\x09\0\0\0\x21".to_vec(), None),
         ([long, vec![4; 100]].concat(), None),
     ] {
         let (mut to, mut from) = b.peers.open_stream(a.id()).await.unwrap();

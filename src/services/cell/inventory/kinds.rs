@@ -45,7 +45,7 @@ pub struct ContentRules {
     /// The health is red while no reachable node has the content. Of a branch or tag, only the tip
     /// counts.
     pub is_current: bool,
-    /// A node of any release that keeps everything fetches the content without being asked.
+    /// A node that keeps everything fetches the content without being asked.
     pub spreads_by_itself: bool,
     /// `cellfs sync` of the whole volume waits for the content.
     pub is_synced: bool,

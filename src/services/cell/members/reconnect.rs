@@ -4,6 +4,7 @@
 //! start offline, so unreachable addresses are retried by a background task. Only a refusal that waiting cannot cure
 //! fails the command.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -140,20 +141,17 @@ impl MemberService {
 
     /// Warns in `cellfs status` about members that refuse this node, once for each reason.
     pub fn refusal_warnings(&self) -> Vec<String> {
-        let mut refusals: Vec<_> = self
-            .peers()
-            .into_iter()
-            .flat_map(|p| p.refusals())
-            .collect();
-        refusals.sort_by_cached_key(|(_, why)| why.to_string());
-        refusals.dedup_by(|a, b| a.1 == b.1);
-        refusals
-            .iter()
-            // `read_only_warnings` explains these refusals.
-            .filter(|(_, why)| !(self.is_read_only && *why == PeerRefusal::NotMember))
-            .map(|(node, why)| format!("node {} refuses the connection: {why}", node.short()))
-            .chain(self.describe_hosts())
-            .collect()
+        let mut by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (node, refusal) in self.peers().into_iter().flat_map(|peers| peers.refusals()) {
+            let names = by_reason.entry(refusal.to_string()).or_default();
+            names.push(self.name_of(node));
+        }
+        let describe = |(why, names): (String, Vec<String>)| match &names[..] {
+            [name] => format!("node {name} refuses the connection: {why}"),
+            _ => format!("nodes {} refuse the connection: {why}", names.join(", ")),
+        };
+        let refusals = by_reason.into_iter().map(describe);
+        refusals.chain(self.describe_hosts()).collect()
     }
 
     /// Says what is wrong at the hosts of `--join`.

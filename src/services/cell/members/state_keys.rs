@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use cellfs_base::disk_space::DiskSpace;
 
-/// The digest of the settings. Releases without settings lack the key.
+/// The digest of the settings.
 pub(crate) const SETTINGS_KEY: &str = "settings";
 
 /// The prefix of the gossip keys that hold a volume's heads.
 pub const HEADS_PREFIX: &str = "h/";
 
-/// The gossip key of nodes that work on mirrors. Nodes of the first release lack the key.
+/// The gossip key of nodes that work on mirrors.
 pub const ABLE_KEY: &str = "mirrors";
 /// The prefix of the gossip key that changes with each webhook.
 pub const HOOK_PREFIX: &str = "mirror-hook/";

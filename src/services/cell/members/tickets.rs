@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cellfs_base::format::MergeRules;
 use cellfs_base::jobs;
 use cellfs_control::command;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -137,11 +136,8 @@ impl MemberService {
         ticket.state = TicketState::Revoked;
         let uninformed = peers.list_uninformed().await;
         let mut unreached = self.others();
-        // An earlier release stores the revocation, but does not apply it.
         unreached.retain(|member| {
-            peers.may_administer(member.node)
-                && (uninformed.contains(&member.node)
-                    || peers.rules_known_to(member.node) == Some(MergeRules::V2))
+            peers.may_administer(member.node) && uninformed.contains(&member.node)
         });
         Ok(TicketReport {
             tickets: vec![self.describe_ticket(&ticket)],

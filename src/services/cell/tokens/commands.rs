@@ -4,14 +4,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use cellfs_base::access::{AccessGrant, AccessRights, TokenTerms};
-use cellfs_base::format::MergeRules;
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::command;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
 use cellfs_model::record::git_tree;
-use cellfs_network::peers::{MemberInfo, PeerNetwork};
+use cellfs_network::peers::MemberInfo;
 use serde::{Deserialize, Serialize};
 
 use super::bindings::TargetPresence;
@@ -53,7 +52,7 @@ pub struct NewTokenCommand {
     pub path: VolumePath,
     /// The lifetime in seconds, or `None` for no limit.
     pub expires_s: Option<u64>,
-    /// Whether the token shows only the present. An older node refuses the field.
+    /// Whether the token shows only the present.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub present_only: bool,
 }
@@ -109,15 +108,13 @@ pub struct TokenSummary {
 pub struct TokenResponse {
     /// All tokens, or the created or revoked token.
     pub tokens: Vec<TokenSummary>,
-    /// The node's own tokens, or the one that has replaced a revoked one. An older node leaves them out.
+    /// The node's own tokens, or the one that has replaced a revoked one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub own_tokens: Vec<TokenSummary>,
     /// The secret of a new token.
     pub secret: Option<String>,
     /// The names of the members that get the change when they reconnect.
     pub unreached: Vec<String>,
-    /// The names of the members whose release refuses the token.
-    pub outdated: Vec<String>,
     /// Whether the volume or path of a new token does not exist yet.
     pub is_scope_missing: bool,
 }
@@ -270,42 +267,11 @@ impl TokenService {
         tokens: Vec<TokenSummary>,
         unconfirmed: Vec<MemberInfo>,
     ) -> TokenResponse {
-        let mut response = TokenResponse {
+        TokenResponse {
             tokens,
+            unreached: unconfirmed.into_iter().map(|member| member.name).collect(),
             ..TokenResponse::default()
-        };
-        for member in unconfirmed {
-            if self.members.predates_settings(member.node) {
-                response.outdated.push(member.name);
-            } else {
-                response.unreached.push(member.name);
-            }
         }
-        let has_terms = |token: &TokenSummary| token.terms != Some(TokenTerms::default());
-        if response.tokens.iter().any(has_terms) {
-            // Release 0.2.0 stores a token with terms, but does not accept it. Release 0.3.0 does so with the later terms.
-            let mut terms = response.tokens.iter().filter_map(|token| token.terms);
-            let has_later_terms = terms.any(|terms| terms.upload_only || terms.has_password);
-            let is_too_old = |peers: &Arc<PeerNetwork>, node| {
-                if has_later_terms {
-                    peers
-                        .rules_known_to(node)
-                        .is_some_and(|rules| rules < MergeRules::V4)
-                } else {
-                    peers.is_linked_to_older_release(node)
-                }
-            };
-            let peers = self.members.peers();
-            let mut old = self.members.others();
-            old.retain(|member| {
-                peers.is_some_and(|peers| is_too_old(peers, member.node))
-                    && !response.outdated.contains(&member.name)
-            });
-            response
-                .outdated
-                .extend(old.into_iter().map(|member| member.name));
-        }
-        response
     }
 
     /// Returns the state of a token, as far as the settings show it.

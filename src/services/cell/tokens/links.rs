@@ -40,10 +40,10 @@ pub struct ShareCommand {
     pub expires_s: Option<u64>,
     /// The bytes that the guest may add to a directory.
     pub upload_bytes: Option<u64>,
-    /// Whether the link shows nothing. An older node refuses the field.
+    /// Whether the link shows nothing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upload_only: bool,
-    /// The password that a guest needs besides the link. An older node refuses the field.
+    /// The password that a guest needs besides the link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<SecretText>,
     /// The host in the link, with an optional port. Chosen by the node if absent.

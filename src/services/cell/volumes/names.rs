@@ -114,7 +114,6 @@ impl VolumeService {
             return Err(CommandError::failed(what)
                 .hint(format!("delete it first: cellfs volume remove {name}")));
         }
-        self.require_current_members("use the name of a removed volume")?;
         let mut ids = (2..).map_while(|number| format!("{name}.{number}").parse().ok());
         let id = ids.find(|id| {
             !self.exists(id) && !self.roles.is_removed(id) && self.id_of(id.clone()) == *id
@@ -129,18 +128,6 @@ impl VolumeService {
             .set(&key, Some(String::from(name).into()))
             .await?;
         Ok(id)
-    }
-
-    /// Fails if a member would not know of removed and renamed volumes.
-    pub fn require_current_members(&self, action: &str) -> CommandResult<()> {
-        let mut old = self.members.others();
-        old.retain(|member| self.members.predates_inventory(member.node));
-        if old.is_empty() {
-            return Ok(());
-        }
-        let names = Vec::from_iter(old.into_iter().map(|member| member.name)).join(", ");
-        let what = format!("cannot {action} while these nodes run an older release: {names}");
-        Err(CommandError::refused(what).hint("upgrade them, and try again"))
     }
 
     /// Gives a volume from a backup the name that it had. The volume need not be open.
@@ -174,7 +161,6 @@ impl VolumeService {
             };
             return Err(CommandError::failed(what).hint("choose another name"));
         }
-        self.require_current_members("rename a volume")?;
         let value = (name != id).then(|| name.as_str().into());
         let unconfirmed = self
             .settings

@@ -79,22 +79,15 @@ impl ServedCommits for ServedCommitsSurvey {
         let peers = node.members.peers().map(|peers| peers.connected());
         let peers = peers.into_iter().flatten().map(|(peer, _)| peer);
         let hosts = peers.filter(|peer| node.roles.hosts_volume(*peer, &self.volume));
-        let mut served = Vec::new();
         let asked = &commits[commits
             .len()
             .saturating_sub(ServedCommitsRequest::COMMITS_MAX)..];
         let request = ServedCommitsRequest(self.volume.clone(), encode_commits(asked));
         let calls = FanOut::new(hosts, |peer| node.members.call(peer, &request));
-        for (_, answer) in self.runtime.block_on(calls.all()) {
-            match answer {
-                Ok(ids) => served.extend(ids.into_iter().map(Oid::from)),
-                // An absent member brings its served commits back into the history later.
-                Err(RequestError::Unreachable | RequestError::Silent) => {}
-                // An earlier release may have served anything, and knows no replacements.
-                Err(RequestError::Refused | RequestError::Malformed) => return commits.to_vec(),
-            }
-        }
-        served
+        // A member that is absent or fails brings its served commits back into the history later.
+        let answers = self.runtime.block_on(calls.all()).into_iter();
+        let served = answers.filter_map(|(_, answer)| answer.ok()).flatten();
+        served.map(Oid::from).collect()
     }
 }
 
@@ -182,7 +175,38 @@ mod tests {
     use cellfs_base::id::BranchId;
     use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
 
+    use cellfs_network::test_kit::TestMember;
+
     use super::*;
+    use crate::test_kit::TestCellServices;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_failure_of_a_member_publishes_no_commit() {
+        let services = TestCellServices::new().await;
+        let peers = services.members.peers().unwrap();
+        let unit = Arc::new(());
+        let mut failing = RequestTable::default();
+        failing.serve(&unit, |_, _, _: ServedCommitsRequest| async {
+            Err("the disk fails")
+        });
+        let mut serving = RequestTable::default();
+        serving.serve(&unit, |_, _, _: ServedCommitsRequest| async {
+            Ok::<_, &str>(vec![[7; 20]])
+        });
+        let _members = [
+            TestMember::join(peers, failing).await,
+            TestMember::join(peers, serving).await,
+        ];
+
+        let survey = ServedCommitsSurvey {
+            volumes: Arc::downgrade(&services.volumes),
+            volume: services.options.volume.clone(),
+            runtime: Handle::current(),
+        };
+        let commits = [Oid::from([7; 20]), Oid::from([8; 20])];
+        let served = tokio::task::block_in_place(|| survey.among(&commits));
+        assert_eq!(served, commits[..1]);
+    }
 
     #[test]
     fn the_question_for_served_commits_keeps_its_bytes() {
@@ -199,7 +223,7 @@ mod tests {
                 branch: BranchId(5),
                 seq: 6,
             }],
-            &[b"\x03\0\0\0\x01\x05\x06"],
+            &[b"\x01\x05\x06"],
         );
     }
 }

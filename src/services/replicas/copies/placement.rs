@@ -105,8 +105,6 @@ pub(crate) fn start(service: &Arc<PlacementService>, jobs: &Jobs) {
     jobs.spawn_for("placement-settings", service, follow_settings);
     jobs.spawn_for("placement-drops", eviction, EvictionService::run_drops);
     jobs.spawn_for("claims", service, PlacementService::follow_members);
-    let survey = PlacementService::survey_old_members;
-    jobs.spawn_for("claims-of-old-members", service, survey);
 }
 
 async fn follow_settings(service: Arc<PlacementService>) {

@@ -441,11 +441,7 @@ impl PromiseService {
         let input = match request.kind {
             CopyRequestKind::Status => {
                 let status = self.blocking(move |this| Ok(this.local_copy_status(&of.file)));
-                let mut status = status.await?.unwrap_or_default();
-                // A node of an earlier release leaves on the strength of this answer alone.
-                status.retained &=
-                    !(self.roles.is_going() && self.members.predates_inventory(peer));
-                return Ok(CopyAnswer::Status(status));
+                return Ok(CopyAnswer::Status(status.await?.unwrap_or_default()));
             }
             CopyRequestKind::Release => {
                 self.handle_copy_input(CopyInput::Released(of)).await;

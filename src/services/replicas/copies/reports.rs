@@ -199,8 +199,6 @@ cellfs_base::state_enum! {
         Lost = "lost",
         /// The node is a read-only member, which has no share.
         ReadOnly = "read-only",
-        /// The node runs a release without layouts.
-        Old = "old",
     }
 }
 

@@ -18,7 +18,6 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::ProgressSender;
 use cellfs_model::record::model::FileKind;
 use cellfs_network::peers::MemberInfo;
-use cellfs_network::request::RequestError;
 use cellfs_volume::fs::by_path::PathResult;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::history::paths::ViewPathResolver;
@@ -254,18 +253,13 @@ impl LevelService {
                     Ok(states) => progress.tally.record(node, states),
                     Err(_) => progress.tally.record_absence(node),
                 }
-                progress.is_unsure |= match &answer {
-                    Ok(states) => states.contains(&ReplicaState::Unsure),
-                    Err(RequestError::Refused | RequestError::Malformed) => {
-                        let is_summary = |item| matches!(item, &ReplicaItem::AllLargeFiles);
-                        claim.items.iter().any(is_summary)
-                    }
-                    Err(RequestError::Unreachable | RequestError::Silent) => false,
-                };
-                let reason = answer.as_ref().err().copied().map(describe_failure);
+                progress.is_unsure |= answer
+                    .as_ref()
+                    .is_ok_and(|states| states.contains(&ReplicaState::Unsure));
+                let reason = answer.as_ref().err().map(describe_failure);
                 progress
                     .reasons
-                    .insert(node, reason.unwrap_or(&behind).to_owned());
+                    .insert(node, reason.unwrap_or_else(|| behind.clone()));
             }
             // The answer took a long poll, so one more question costs little.
             if answer.is_ok() && is_lacking() && !is_denying() {

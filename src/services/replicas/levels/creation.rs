@@ -45,10 +45,7 @@ impl LevelService {
             while self.members.call(host, claim).await.is_ok_and(is_pending) {}
         };
         let mut hosts = self.members.connected();
-        // Release 0.1.0 opens a volume only with its first commit or object.
-        hosts.retain(|host| {
-            self.roles.hosts_volume(*host, volume) && !self.members.predates_inventory(*host)
-        });
+        hosts.retain(|host| self.roles.hosts_volume(*host, volume));
         let asked = FanOut::new(hosts, ask).all();
         let _opened_later = timeout(timeouts::CONFIRMATION, asked).await;
     }

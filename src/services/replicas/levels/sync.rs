@@ -24,7 +24,6 @@ use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem};
 use crate::blocking::Blocking;
 use crate::inventory::kinds::ContentKind;
 use crate::inventory::{self, InventoryItem};
-use crate::objects::catalog::ObjectFate;
 use crate::volumes::local_paths;
 
 /// A wait for old versions looks this soon whether they have expired, and then ever less often.
@@ -203,9 +202,7 @@ fn list_writes(
                 }
             }
             Some(_) if service.members.is_read_only => {}
-            Some(mut entry) => {
-                // This makes a node of release 0.1.0 fetch the content too.
-                entry.fate = ObjectFate::Replicated;
+            Some(entry) => {
                 writes.pathless.push(ReplicaItem::Object(entry));
             }
             None => writes.pathless.push(ReplicaItem::LfsFile(item.sha256.0)),

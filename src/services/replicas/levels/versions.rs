@@ -85,13 +85,16 @@ impl LevelService {
     ) -> ReplicaReport {
         let ids = members.iter().map(|member| member.node);
         let others = ids.filter(|member| *member != self.members.id());
-        let open: BTreeMap<_, _> = others.clone().map(|node| (node, REASON_SILENT)).collect();
+        let open: BTreeMap<_, _> = others
+            .clone()
+            .map(|node| (node, REASON_SILENT.to_owned()))
+            .collect();
         let nodes = members.len().max(1);
         let open = &Mutex::new(open);
         let attempt = &attempt;
         let repeat = |node| async move {
             while let Err(failure) = attempt(node).await {
-                lock(open).insert(node, describe_failure(failure));
+                lock(open).insert(node, describe_failure(&failure));
                 sleep(RETRY_DELAY).await;
             }
             lock(open).remove(&node);
@@ -101,7 +104,7 @@ impl LevelService {
         let waiting = FanOut::new(others, repeat).until(|| answered() >= required);
         let _reported = timeout_at(deadline, waiting).await;
         let reached = answered() >= required;
-        let reason = |node| lock(open).get(&node).copied().filter(|_| !reached);
+        let reason = |node| lock(open).get(&node).cloned().filter(|_| !reached);
         ReplicaReport {
             level,
             reached,

@@ -67,9 +67,9 @@ pub enum ReplicaItem {
     },
     /// An object with its content, or the deletion of an object.
     Object(CatalogEntry),
-    /// The git-lfs content of a branch or tag, by its SHA-256. Release 0.1.0 refuses the query.
+    /// The git-lfs content of a branch or tag, by its SHA-256.
     LfsFile([u8; 32]),
-    /// Every large file of the view that the claim's heads give. Earlier releases refuse the query.
+    /// Every large file of the view that the claim's heads give.
     AllLargeFiles,
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct PathVersion {
 
 impl PathVersion {
     /// Returns the answer about the root of a volume that the member has yet to receive. No other directory is
-    /// incomplete, so the answer needs no field that earlier releases lack.
+    /// incomplete, so the answer needs no further field.
     pub(crate) fn into_awaited(self) -> Self {
         Self {
             is_directory: true,

@@ -3,7 +3,6 @@
 //! Invariant: a call is repeated until an answer arrives. The commands of the log are safe to repeat.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -47,8 +46,6 @@ cellfs_base::opaque_debug!(VoterGroup);
 
 #[derive(Default)]
 pub struct GroupState {
-    /// Makes the network refuse releases that would write in an ordered directory without a lease.
-    pub refuses_old_releases: Arc<AtomicBool>,
     decoded: Mutex<Option<(Arc<CellSettings>, Option<OrderingConfig>)>>,
     voter: tokio::sync::Mutex<Option<Arc<LocalVoter>>>,
     hints: Mutex<GroupHints>,
@@ -84,19 +81,6 @@ impl VoterGroup {
             )
         };
         decoded.get_or_insert_with(decode).1.clone()
-    }
-
-    /// Tells the network whether the cell has ordered directories or limits of volumes.
-    pub fn refuse_old_releases(&self) {
-        let has_limits = self
-            .settings
-            .current()
-            .list(crate::limits::SETTING_PREFIX)
-            .next()
-            .is_some();
-        self.state
-            .refuses_old_releases
-            .store(has_limits || self.config().is_some(), Ordering::Relaxed);
     }
 
     fn hints(&self, config: &OrderingConfig) -> std::sync::MutexGuard<'_, GroupHints> {

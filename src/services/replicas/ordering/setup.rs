@@ -8,7 +8,6 @@
 use std::sync::Arc;
 
 use cellfs_base::id::{NodeId, VolumeName};
-use cellfs_base::kernel::REMOTE_RESTART_HINT;
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::timeouts;
@@ -107,15 +106,15 @@ impl OrderingService {
                     Ok(Ok(heads)) => Ok(heads),
                     Ok(Err(why)) => Err(CommandError::failed(format!("on {name}, {why}"))
                         .hint("end that, and run the command again")),
-                    Err(RequestError::Refused) => Err(CommandError::failed(format!(
-                        "{name} runs an older release, which would write there without the lease"
-                    ))
-                    .hint(format!("upgrade cellfs there, and run: {REMOTE_RESTART_HINT}"))),
+                    Err(RequestError::Refused(why)) => {
+                        Err(CommandError::failed(format!("{name} cannot agree: {why}"))
+                            .hint("run `cellfs status` there"))
+                    }
                     Err(_) => Err(CommandError::failed(format!(
                         "{name} is not connected, and every writing member must agree"
                     ))
                     .hint(format!(
-                        "start it, or upgrade it if it runs an older release; only if it is permanently gone: cellfs node forget {}",
+                        "start it; only if it is permanently gone: cellfs node forget {}",
                         self.members.argument_for(node)
                     ))),
                 }

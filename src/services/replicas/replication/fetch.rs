@@ -31,6 +31,7 @@ use tokio::runtime::Handle;
 use super::ReplicationService;
 use super::fetch_handle::FetchHandle;
 use super::peer_fetch::PeerFetch;
+use super::wire::StreamTerms;
 use crate::blocking::Blocking;
 
 /// Why a fetch failed.
@@ -328,9 +329,9 @@ impl ReplicationService {
             under_way,
             purpose: FetchPurpose::Store,
         };
-        // Without a spool, no later fetch can take these heads for announced ones.
         let view = volume.view();
-        let done = fetch.begin(&want, HaveSet::new(view.head_ids(), view.seen()), None);
+        let have = HaveSet::new(view.head_ids(), view.seen());
+        let done = fetch.begin(&want, have, StreamTerms::default());
         watch.abort();
         done.map_err(CommandError::failed)?;
         if heads.iter().any(|head| is_missing(&head)) {

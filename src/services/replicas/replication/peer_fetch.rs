@@ -15,7 +15,7 @@ use cellfs_network::replicator::exchange::{HaveSet, VerifiedHeads, oid_to_bytes}
 use cellfs_network::replicator::stream::spool::{self, FetchSpool, SpooledFetch};
 use cellfs_network::replicator::stream::{ReceivedObjects, ResumePoint, StreamHeader};
 use cellfs_network::replicator::{HeadAnnouncement, exchange, stream};
-use cellfs_storage::git::incoming::{self, IncomingError, QuarantinedPack, QuarantinedSlices};
+use cellfs_storage::git::incoming::{IncomingError, QuarantinedPack, QuarantinedSlices};
 use cellfs_storage::git::objects::{ObjectError, ObjectStore};
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
@@ -28,15 +28,11 @@ use super::fetch::{FetchError, FetchPurpose};
 use super::fetch_handle::{FetchHandle, FetchReader};
 use super::room::RoomCheckingReader;
 use super::segments::SegmentInbox;
-use super::wire::{
-    ClosureRequest, SliceHeader, SliceRequest, StreamRequest, StreamTerms, read_ids,
-};
+use super::wire::{SliceHeader, SliceRequest, StreamTerms, read_ids};
 
 /// A response that has named the heads which the peer has.
 struct OfferedHeads {
     ids: Vec<Oid>,
-    /// Whether the peer has got a [`SliceRequest`].
-    is_sliced: bool,
     rest: Box<dyn Read>,
 }
 
@@ -49,13 +45,8 @@ struct OpenedStream {
 
 impl OfferedHeads {
     fn open_stream(mut self) -> io::Result<OpenedStream> {
-        let slice = if self.is_sliced {
-            SliceHeader::read(&mut self.rest)?
-        } else {
-            SliceHeader::default()
-        };
         Ok(OpenedStream {
-            slice,
+            slice: SliceHeader::read(&mut self.rest)?,
             header: StreamHeader::read(&mut self.rest)?,
             records: self.rest,
         })
@@ -74,27 +65,24 @@ impl PeerFetch {
     /// Fetches the closure of the wanted heads and admits the heads.
     pub(super) fn run(&self, mut want: Vec<HeadAnnouncement>) -> Result<(), FetchError> {
         let repo = self.volume.repo();
-        let peer = self.under_way.from;
-        let can_resume = self
-            .service
-            .members
-            .peers()
-            .is_some_and(|peers| peers.can_resume(peer));
         for path in spool::list(&repo.unfinished_dir()) {
             let _lease = repo.lease();
             let Some(spool) = FetchSpool::open(&path) else {
                 continue;
             };
             let heads = spool.fetch.heads.clone();
-            // The heads of a member that was forgotten meanwhile may no longer count.
+            // The heads of a member that was forgotten meanwhile may no longer count. Those of a proposal have no
+            // signature, and must never be admitted as announced ones.
             let is_valid = |announcement: &HeadAnnouncement| {
-                self.service.members.may_write(announcement.node) || want.contains(announcement)
+                let is_signed = !announcement.signature.is_empty();
+                is_signed && self.service.members.may_write(announcement.node)
+                    || want.contains(announcement)
             };
             if !heads.iter().all(is_valid)
                 || heads.iter().all(|head| repo.has(&head.id).unwrap_or(false))
             {
                 spool.discard();
-            } else if can_resume {
+            } else {
                 match self.resume(spool) {
                     Ok(()) => want.retain(|head| !heads.contains(head)),
                     Err(error) if error.is_interruption() => return Err(error),
@@ -121,7 +109,7 @@ impl PeerFetch {
             resume: None,
             segments: None,
         };
-        let mut done = self.begin(&want, have, can_resume.then_some(terms));
+        let mut done = self.begin(&want, have, terms);
         while let Some(error) = done
             .as_ref()
             .err()
@@ -131,7 +119,7 @@ impl PeerFetch {
             tracing::debug!(%error, "incomplete response; asking for more");
             self.under_way.reset();
             terms.uses_held_bases = false;
-            done = self.begin(&want, have, can_resume.then_some(terms));
+            done = self.begin(&want, have, terms);
         }
         done
     }
@@ -141,41 +129,26 @@ impl PeerFetch {
         &self,
         want: &[HeadAnnouncement],
         have: HaveSet,
-        terms: Option<StreamTerms>,
+        terms: StreamTerms,
         received: &[[u8; 20]],
     ) -> Result<OfferedHeads, FetchError> {
         let peers = self.service.members.peers();
         let peers = peers.ok_or_else(|| FetchError::Node("no peers yet".to_owned()))?;
-        let closure = ClosureRequest {
+        let peer = self.under_way.from;
+        let (inbox, read_from) = SegmentInbox::open();
+        let is_wide = peers.may_outgrow_a_stream(peer);
+        let segments = is_wide.then_some(inbox.token);
+        self.under_way.expect_segments(is_wide.then_some(inbox));
+        let request = SliceRequest {
             volume: self.volume.name().clone(),
             want: want.iter().map(|head| oid_to_bytes(&head.id)).collect(),
             have,
+            terms: StreamTerms { segments, ..terms },
+            received: received.to_vec(),
         };
-        let peer = self.under_way.from;
-        let (inbox, read_from) = SegmentInbox::open();
-        let is_wide = terms.is_some() && peers.may_outgrow_a_stream(peer);
-        let segments = is_wide.then_some(inbox.token);
-        self.under_way.expect_segments(is_wide.then_some(inbox));
-        let open = async {
-            let Some(terms) = terms.map(|terms| StreamTerms { segments, ..terms }) else {
-                return (false, peers.open(peer, &closure).await);
-            };
-            if !peers.can_slice(peer).await {
-                return (
-                    false,
-                    peers.open(peer, &StreamRequest(closure, terms)).await,
-                );
-            }
-            let request = SliceRequest {
-                closure,
-                terms,
-                received: received.to_vec(),
-            };
-            (true, peers.open(peer, &request).await)
-        };
-        let (is_sliced, opened) = Handle::current().block_on(async {
+        let opened = Handle::current().block_on(async {
             tokio::select! {
-                opened = open => Ok(opened),
+                opened = peers.open(peer, &request) => Ok(opened),
                 () = self.under_way.cancelled() => Err(FetchError::GivenUp),
             }
         })?;
@@ -199,18 +172,17 @@ impl PeerFetch {
             ids if ids.is_empty() => Err(FetchError::NotHere),
             ids => Ok(OfferedHeads {
                 ids,
-                is_sliced,
                 rest: Box::new(answer),
             }),
         }
     }
 
-    /// Fetches from the beginning: a stream, or without `terms` a pack.
+    /// Fetches from the beginning.
     pub(super) fn begin(
         &self,
         want: &[HeadAnnouncement],
         have: HaveSet,
-        terms: Option<StreamTerms>,
+        terms: StreamTerms,
     ) -> Result<(), FetchError> {
         let offered = self.ask(want, have.clone(), terms, &[])?;
         let repo = &**self.volume.repo();
@@ -221,10 +193,6 @@ impl PeerFetch {
             return self.admit(exchange::verify_heads(repo, self.volume.cache(), &heads)?);
         }
         self.under_way.mark_heads_confirmed();
-        let Some(terms) = terms else {
-            let pack = incoming::receive_with_progress(repo, offered.rest, &self.under_way.pack)?;
-            return self.store(pack, QuarantinedSlices::default(), &heads);
-        };
         let opened = offered.open_stream()?;
         let fetch = SpooledFetch {
             peer: self.under_way.from,
@@ -262,7 +230,7 @@ impl PeerFetch {
             Err(FetchError::Io(error)) if is_disk_full(error) => false,
             Err(error) => error.is_interruption(),
         };
-        if !can_go_on {
+        if !can_go_on || self.purpose == FetchPurpose::Store {
             spool.discard();
         }
     }
@@ -280,13 +248,12 @@ impl PeerFetch {
             resume,
             segments: None,
         };
-        let offered = self.ask(&fetch.heads, fetch.have.clone(), Some(terms), slices.ends())?;
+        let offered = self.ask(&fetch.heads, fetch.have.clone(), terms, slices.ends())?;
         let has_all_heads = fetch
             .heads
             .iter()
             .all(|head| offered.ids.contains(&head.id));
-        let can_continue_slices = offered.is_sliced && has_all_heads;
-        if !slices.is_empty() && !can_continue_slices {
+        if !slices.is_empty() && !has_all_heads {
             return Err(FetchError::NotHere);
         }
 
@@ -323,7 +290,8 @@ impl PeerFetch {
             drop(held);
             if slice.ends.is_empty() {
                 let heads = Vec::from_iter(&spool.fetch.heads);
-                if slices.is_empty() {
+                // A voter confirms a proposal once it is stored, and the journal is not synced here.
+                if slices.is_empty() && self.purpose == FetchPurpose::Admit {
                     return self.hold_or_store(received, &heads);
                 }
                 return self.store(received.into_pack(repo)?, slices, &heads);
@@ -365,9 +333,8 @@ impl PeerFetch {
         let arrived = objects.layered_over(repo);
         let judged = exchange::verify_heads(&arrived, volume.cache(), heads)?;
         self.purpose.screen(volume, &arrived, &judged.valid)?;
-        let fits_journal = !objects.has_deltas() || volume.store().allows_deltas();
         // Only a pack may lack what a cut or a purge has removed.
-        if !fits_journal || objects.verify(repo, &judged.roots).is_err() {
+        if objects.verify(repo, &judged.roots).is_err() {
             return self.store(
                 ReceivedObjects::InMemory(objects, count).into_pack(repo)?,
                 QuarantinedSlices::default(),

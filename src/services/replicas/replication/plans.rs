@@ -12,7 +12,7 @@ use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::sync::lock;
 use cellfs_base::sys;
 use cellfs_base::thresholds::Thresholds;
-use cellfs_network::replicator::exchange::{self, HaveSet, oid_to_bytes};
+use cellfs_network::replicator::exchange::{HaveSet, oid_to_bytes};
 use cellfs_network::replicator::slicing::{HistorySlicer, SliceEnds};
 use cellfs_network::replicator::stream::SendPlan;
 use cellfs_storage::git::closure::MissingObjects;
@@ -106,19 +106,6 @@ impl<'a> ResponsePlanner<'a> {
         })
     }
 
-    /// Lists all objects that the requester lacks.
-    pub(super) fn list_all(&self) -> Result<MissingObjects, IncomingError> {
-        let repo = &**self.volume.repo();
-        let is_withheld = |id: &Oid| self.withheld.contains(id);
-        exchange::list_missing(
-            repo,
-            self.volume.cache(),
-            self.want,
-            self.have,
-            &is_withheld,
-        )
-    }
-
     /// Lists the slice after the one that ended at `received`.
     fn list_slice(&self, received: &[Oid]) -> Result<(SliceHeader, MissingObjects), IncomingError> {
         let slicer = HistorySlicer {
@@ -142,23 +129,20 @@ impl<'a> ResponsePlanner<'a> {
         Ok((header, slice.objects))
     }
 
-    /// Plans the slice after the one that ended at `received`, or with `None` the whole history.
+    /// Plans the slice after the one that ended at `received`.
     pub(super) fn plan(
         &self,
-        received: Option<&[Oid]>,
+        received: &[Oid],
         uses_held_bases: bool,
     ) -> Result<Arc<PlannedStream>, IncomingError> {
-        let ends = received.map(|ids| Vec::from_iter(ids.iter().map(oid_to_bytes)));
+        let ends = Vec::from_iter(received.iter().map(oid_to_bytes));
         let key = hash_of(&(self.key.as_bytes(), ends, uses_held_bases))?;
         if let Some(kept) = KEPT_PLANS.find(key) {
             return Ok(kept);
         }
 
         let began = Instant::now();
-        let (slice, missing) = match received {
-            Some(received) => self.list_slice(received)?,
-            None => (SliceHeader::default(), self.list_all()?),
-        };
+        let (slice, missing) = self.list_slice(received)?;
         let plan = SendPlan::new(self.volume.repo(), &missing, uses_held_bases);
         drop(missing);
         if !slice.ends.is_empty() {

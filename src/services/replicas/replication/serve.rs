@@ -10,7 +10,6 @@ use cellfs_base::tasks;
 use cellfs_network::peers::{PeerNetwork, SendStream};
 use cellfs_network::request::{JsonText, RequestStreams, RequestTable};
 use cellfs_network::transfer::PRIORITY_BELOW_READERS;
-use cellfs_storage::git::incoming;
 use cellfs_storage::git::incoming::IncomingError;
 use cellfs_volume::Volume;
 use tokio::io::AsyncWriteExt;
@@ -21,20 +20,10 @@ use super::fetch_handle::FetchHandle;
 use super::plans::ResponsePlanner;
 use super::segments::{SegmentHeader, SegmentSender};
 use super::traffic::full_backlog;
-use super::wire::{
-    BacklogRequest, ClosureRequest, SliceRequest, StreamRequest, StreamTerms, write_ids,
-};
+use super::wire::{BacklogRequest, SliceRequest, write_ids};
 
 /// A longer response yields to the chunks for which a program waits.
 const PROMPT_BYTES_MAX: usize = 256 << 10;
-
-/// How the requester takes the objects.
-enum ResponseForm {
-    Pack,
-    Stream(StreamTerms),
-    /// With the commits at which the latest received slice ends.
-    Slice(StreamTerms, Vec<Oid>),
-}
 
 /// Writes a response, and lowers its priority once it is long.
 struct ResponseWriter<'a> {
@@ -78,20 +67,7 @@ impl Write for ResponseWriter<'_> {
 
 impl ReplicationService {
     pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
-        table.serve_streams(self, |this, peer, request: ClosureRequest, streams| {
-            this.serve_objects(peer, request, ResponseForm::Pack, streams)
-        });
-        table.serve_streams(
-            self,
-            |this, peer, StreamRequest(request, terms), streams| {
-                this.serve_objects(peer, request, ResponseForm::Stream(terms), streams)
-            },
-        );
-        table.serve_streams(self, |this, peer, request: SliceRequest, streams| {
-            let received = request.received.into_iter().map(Oid::from).collect();
-            let form = ResponseForm::Slice(request.terms, received);
-            this.serve_objects(peer, request.closure, form, streams)
-        });
+        table.serve_streams(self, Self::serve_objects);
         table.serve_streams(
             self,
             |this, peer, header: SegmentHeader, streams| async move {
@@ -113,11 +89,10 @@ impl ReplicationService {
     async fn serve_objects(
         self: Arc<Self>,
         peer: NodeId,
-        request: ClosureRequest,
-        form: ResponseForm,
+        request: SliceRequest,
         streams: RequestStreams,
     ) -> io::Result<()> {
-        let work = move || serve(&self, peer, request, &form, streams.to);
+        let work = move || serve(&self, peer, &request, streams.to);
         let objects = tasks::spawn_blocking(work).await??;
         tracing::debug!(peer = %peer.short(), objects, "served");
         Ok(())
@@ -128,14 +103,10 @@ impl ReplicationService {
 fn serve(
     service: &ReplicationService,
     peer: NodeId,
-    request: ClosureRequest,
-    form: &ResponseForm,
+    request: &SliceRequest,
     reply: SendStream,
 ) -> io::Result<u32> {
-    let token = match form {
-        ResponseForm::Pack => None,
-        ResponseForm::Stream(terms) | ResponseForm::Slice(terms, _) => terms.segments,
-    };
+    let token = request.terms.segments;
     let segments = token.map(|token| SegmentSender::new(peer, token));
     let writer = ResponseWriter {
         stream: reply,
@@ -157,7 +128,7 @@ fn serve(
     let mut sent = 0;
     if let Some(volume) = volume.filter(|_| !want.is_empty()) {
         let prunes = volume.repo().prune_count();
-        let outcome = send_objects(service, peer, &volume, &want, &request, form, &mut to);
+        let outcome = send_objects(service, peer, &volume, &want, request, &mut to);
         let warning = match &outcome {
             // After a prune during the request, the peer asks again.
             Err(IncomingError::Objects(cause)) if prunes == volume.repo().prune_count() => {
@@ -178,18 +149,14 @@ fn send_objects(
     peer: NodeId,
     volume: &Volume,
     want: &[Oid],
-    request: &ClosureRequest,
-    form: &ResponseForm,
+    request: &SliceRequest,
     to: &mut dyn Write,
 ) -> Result<u32, IncomingError> {
     let repo = &**volume.repo();
     let planner = ResponsePlanner::new(service.members.id(), volume, want, &request.have)?;
-    let (terms, received) = match form {
-        ResponseForm::Pack => return incoming::send_listed(repo, &planner.list_all()?.ids, to),
-        ResponseForm::Stream(terms) => (terms, None),
-        ResponseForm::Slice(terms, received) => (terms, Some(&received[..])),
-    };
-    let planned = planner.plan(received, terms.uses_held_bases)?;
+    let terms = request.terms;
+    let received = Vec::from_iter(request.received.iter().copied().map(Oid::from));
+    let planned = planner.plan(&received, terms.uses_held_bases)?;
     let effort = || {
         service
             .members
@@ -198,9 +165,7 @@ fn send_objects(
                 peers.object_compression_effort(peer)
             })
     };
-    if received.is_some() {
-        planned.slice.write(to)?;
-    }
+    planned.slice.write(to)?;
     let sent = planned.plan.send(repo, terms.resume, &effort, to);
     if !matches!(sent, Err(IncomingError::Io(_))) {
         planned.release();

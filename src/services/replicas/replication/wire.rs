@@ -1,8 +1,7 @@
 //! The requests for git objects, and for what a member has yet to download.
 //!
-//! The response to a `ClosureRequest` is `count u32 le | the requested ids that the peer has`,
-//! followed by a pack unless the count is zero. A `StreamRequest` gets a
-//! [`cellfs_network::replicator::stream`] in place of the pack. A `SliceRequest` gets a `SliceHeader` before that stream.
+//! The response to a `SliceRequest` is `count u32 le | the requested ids that the peer has`. Unless the count
+//! is zero, a `SliceHeader` and a [`cellfs_network::replicator::stream`] follow.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -17,38 +16,12 @@ use serde::{Deserialize, Serialize};
 use super::reports::Backlog;
 use super::segments::ResponseToken;
 
-/// Requests the objects that `want` reaches and `have` does not.
+/// Requests the objects that `want` reaches and `have` does not. A long history comes in slices, each for a request of its own.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct ClosureRequest {
+pub(super) struct SliceRequest {
     pub(super) volume: VolumeName,
     pub(super) want: Vec<[u8; 20]>,
     pub(super) have: HaveSet,
-}
-
-impl PeerRequest for ClosureRequest {
-    type Answer = RequestStreams;
-    const KIND: RequestKind = RequestKind::ObjectPack;
-    const BYTES_MAX: usize = LIST_BYTES_MAX;
-    const TIMEOUT: Duration = timeouts::TRANSFER;
-    const SERVED_MAX: usize = 8;
-}
-
-/// Like [`ClosureRequest`], with deltas and compression. Release 0.1.0 does not know this request.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct StreamRequest(pub(super) ClosureRequest, pub(super) StreamTerms);
-
-impl PeerRequest for StreamRequest {
-    type Answer = RequestStreams;
-    const KIND: RequestKind = RequestKind::ObjectStream;
-    const BYTES_MAX: usize = LIST_BYTES_MAX;
-    const TIMEOUT: Duration = timeouts::TRANSFER;
-    const SERVED_MAX: usize = 8;
-}
-
-/// Like [`StreamRequest`], but a long history comes in slices, each for a request of its own.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct SliceRequest {
-    pub(super) closure: ClosureRequest,
     pub(super) terms: StreamTerms,
     /// The commits at which the latest received slice ends.
     pub(super) received: Vec<[u8; 20]>,
@@ -95,8 +68,8 @@ impl SliceHeader {
     }
 }
 
-/// What a request for a stream adds to a [`ClosureRequest`].
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+/// How the requester takes a stream.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct StreamTerms {
     /// Whether deltas may rely on objects that the requester has.
     pub(super) uses_held_bases: bool,
@@ -105,7 +78,7 @@ pub(super) struct StreamTerms {
     pub(super) segments: Option<ResponseToken>,
 }
 
-/// Asks what the member has yet to download. Release 0.1.0 does not know this request.
+/// Asks what the member has yet to download.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BacklogRequest;
 
@@ -149,18 +122,16 @@ mod tests {
         let have = HaveSet::new([Oid::from([8; 20])], vec![(BranchId(5), 6)]);
         let volume = "cell".parse().unwrap();
         let want = vec![[7; 20]];
-        let closure = ClosureRequest { volume, want, have };
         let body = [&b"\x04cell\x01"[..], &[7; 20], &[1], &[8; 20], &[1, 5, 6]].concat();
-        assert_request_bytes(&closure, &[&[2], &body]);
         let terms = StreamTerms {
             uses_held_bases: true,
             resume: None,
             segments: Some(9),
         };
-        let stream = StreamRequest(closure, terms);
-        assert_request_bytes(&stream, &[&[32], &body, &[1, 0, 1, 9]]);
         let slice = SliceRequest {
-            closure: stream.0,
+            volume,
+            want,
+            have,
             terms,
             received: vec![[6; 20]],
         };
@@ -172,7 +143,7 @@ mod tests {
         assert_eq!(read_ids(&mut &bytes[..], 1).unwrap(), ids);
         assert!(read_ids(&mut &bytes[..], 0).is_err());
         assert_request_bytes(&BacklogRequest, &[b"\x1e\x06"]);
-        assert_answer_bytes::<BacklogRequest>(JsonText(None), &[b"\x01\x04null"]);
+        assert_answer_bytes::<BacklogRequest>(JsonText(None), &[b"\x04null"]);
     }
 
     #[test]

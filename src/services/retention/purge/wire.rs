@@ -1,6 +1,4 @@
 //! Questions to connected members: how far their purges are, and whether they store a volume.
-//!
-//! A release without retention resets the stream, which counts as no answer.
 
 use std::time::Duration;
 

@@ -3,7 +3,6 @@
 //! A saved file keeps its id, so it keeps its history, and merges with what other nodes do to it. Threads: the volume's.
 
 use cellfs_base::clock;
-use cellfs_base::format::MergeRules;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
@@ -81,9 +80,9 @@ impl SavePlanner<'_> {
         Ok(())
     }
 
-    /// Returns the tenure of a regular file, if the volume's rules let a save continue it.
+    /// Returns the tenure of a regular file.
     fn find_tenure(&self, entry: &VisibleEntry) -> VolumeResult<Option<Tenure>> {
-        if entry.kind.posix_kind() != FileKind::File || self.view.rules() < Some(MergeRules::V4) {
+        if entry.kind.posix_kind() != FileKind::File {
             return Ok(None);
         }
         let id = entry
@@ -172,10 +171,6 @@ impl SavePlanner<'_> {
         ] {
             if before == after {
                 continue;
-            }
-            // Older rules cannot take a stored owner away, so the rename stays a rename there.
-            if after.is_none() && self.view.rules() < Some(MergeRules::V3) {
-                return Ok(None);
             }
             fields.push(set(after.unwrap_or(MOUNT_OWNER)));
         }

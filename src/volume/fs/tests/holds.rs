@@ -213,7 +213,6 @@ fn one_of_several_files_of_a_store_does_not_fall_back() {
 #[test]
 fn a_log_beside_the_earlier_version_of_its_database_makes_the_store_unsettled() {
     let pair = DesktopAndLaptop::sharing(&[("app.db", &large(1))]);
-    crate::committing::rule_switch::commit(&pair.desktop, MergeRules::LATEST).unwrap();
     save(&pair.desktop, "app.db", &large(2));
     pair.send_commits();
     pair.cut_link();

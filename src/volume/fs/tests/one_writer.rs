@@ -63,7 +63,7 @@ impl WriterRun {
     fn start(dir: &Path, has_ignore_rules: bool) -> Self {
         ABOVE.set(TEST_THRESHOLD);
         let home = dir.join("writer");
-        let writer = switched_volume(&home, 1);
+        let writer = volume(&home, 1);
         writer.pause_commits();
         let top = dir.join("plain");
         std::fs::create_dir(&top).unwrap();

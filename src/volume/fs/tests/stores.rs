@@ -16,7 +16,6 @@ use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::*;
 use crate::ChangeRequest;
-use crate::committing::rule_switch;
 use crate::fs::history_tip;
 use crate::history::stores::OvertakenStore;
 
@@ -29,7 +28,7 @@ struct StoreTestCell {
 impl StoreTestCell {
     /// Starts nodes that all have `files`, in the form that [`change`] takes.
     fn new(count: u8, files: &[&str]) -> Self {
-        Self::opened_by(switched_volume, count, files)
+        Self::opened_by(volume, count, files)
     }
 
     fn opened_by(open: fn(&Path, u8) -> Arc<Volume>, count: u8, files: &[&str]) -> Self {
@@ -520,15 +519,16 @@ fn an_overtaken_state_that_a_cut_has_removed_is_an_incomplete_side() {
 }
 
 #[test]
-fn a_meeting_before_the_switch_makes_no_entry() {
-    let cell = StoreTestCell::opened_by(volume, 2, &VAULT);
+fn a_meeting_under_earlier_rules_makes_no_entry() {
+    let cell = StoreTestCell::opened_by(volume_with_earlier_rules, 2, &VAULT);
     let [a, b] = &cell.nodes[..] else { panic!() };
     change(a, &["v/a=first", "v/both=first"]);
     change(b, &["v/b=second", "v/both=second"]);
     cell.meet();
     assert_eq!(cell.listed(), ["v/both"]);
     for node in [a, b] {
-        rule_switch::commit(node.volume(), MergeRules::LATEST).unwrap();
+        node.volume().adopt_latest_rules();
+        assert_eq!(node.volume().view().rules(), Some(MergeRules::LATEST));
     }
     cell.meet();
     assert_eq!(cell.listed(), ["v/both"]);
@@ -537,4 +537,30 @@ fn a_meeting_before_the_switch_makes_no_entry() {
     change(b, &["v/b=after"]);
     cell.meet();
     assert_eq!(cell.listed(), ["v: declared-directory n1 n2"]);
+}
+
+#[test]
+fn diverged_nodes_take_the_latest_rules_alone_and_so_does_a_newcomer_before_its_first_commit() {
+    let cell = StoreTestCell::opened_by(volume_with_earlier_rules, 3, &VAULT);
+    for (number, node) in cell.nodes.iter().enumerate() {
+        change(node, &[&format!("file{number}=unsent")]);
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let newcomer = volume(dir.path(), 9);
+    newcomer.adopt_latest_rules();
+    pull(cell.nodes[0].volume(), &newcomer);
+    put(&fs(&newcomer), "new", "text");
+    newcomer.flush_all().unwrap();
+    assert_eq!(newcomer.view().rules(), Some(MergeRules::LATEST));
+
+    for node in &cell.nodes {
+        let before = node.volume().view();
+        node.volume().adopt_latest_rules();
+        let after = node.volume().view();
+        assert_eq!((after.tree, after.commit), (before.tree, before.commit));
+    }
+    cell.meet();
+    assert!(cell.listed().is_empty());
+    let trees = Vec::from_iter(cell.nodes.iter().map(|node| node.volume().view().tree));
+    assert_eq!(trees, [trees[0]; 3]);
 }

@@ -155,7 +155,7 @@ fn a_link_holds_through_saves_and_through_nothing_else() {
         let mut rng = SeededRng::new(seed);
         let dir = tempfile::tempdir().unwrap();
         let home = dir.path().join("a");
-        let mut volume = switched_volume(&home, 1);
+        let mut volume = volume(&home, 1);
         put(&fs(&volume), "first", "");
         volume.flush_all().unwrap();
         volume.pause_commits();

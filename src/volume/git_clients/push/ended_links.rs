@@ -2,7 +2,6 @@
 //!
 //! The import sees only the push's last tree, in which such a file looks edited. Threads: the volume's.
 
-use cellfs_base::format::MergeRules;
 use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::intent::IntentContext;
@@ -28,7 +27,7 @@ impl ReceiverSession<'_> {
     ) -> VolumeResult<Vec<RecordChange>> {
         let mut paths = self.tokens.map(TokenPaths::token_paths).unwrap_or_default();
         paths.retain(|path| !path.is_root());
-        if paths.is_empty() || view.rules() < Some(MergeRules::V4) {
+        if paths.is_empty() {
             return Ok(Vec::new());
         }
 

@@ -6,7 +6,7 @@
 //! cannot be the default, because it also delays the repetition of a lost first packet.
 //!
 //! A dialler therefore measures the round trip with one handshake, and makes a second one with a fitting
-//! initial value. An additional ALPN passes that value to the acceptor. Earlier releases ignore the ALPN.
+//! initial value. An additional ALPN passes that value to the acceptor.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use cellfs_base::cid::Cid;
 use cellfs_base::copy_number::CopyNumber;
 use cellfs_base::id::{NodeId, Oid};
-use cellfs_base::kernel::REMOTE_RESTART_HINT;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -124,10 +123,6 @@ impl PlacementService {
             change.weight.is_some() || change.zone.is_some() || change.draining == Some(true);
         if is_about_node && !peers.may_write(subject) {
             return refuse("is a read-only member, which has no share", "cellfs copies");
-        }
-        if is_about_node && self.roles.predates_layouts(subject) {
-            let hint = format!("upgrade it, then run on it: {REMOTE_RESTART_HINT}");
-            return refuse("runs a release without layouts", &hint);
         }
         // A plan would leave out the files of a volume that has not arrived.
         if is_plan {

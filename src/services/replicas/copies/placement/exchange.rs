@@ -1,10 +1,9 @@
 //! Carries claims between members.
 //!
-//! The claims of a node are a feed. A release without layouts has no such feed,
-//! so it is asked about each file instead.
+//! The claims of a node are a feed.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
@@ -18,17 +17,12 @@ use tokio::time::sleep;
 
 use super::PlacementService;
 use crate::blocking::Blocking;
-use crate::copies::keep::contents::ItemKind;
 use crate::copies::pass_trigger::CLAIMS_KEY;
-use crate::copies::rules::claims::{
-    ClaimMap, ClaimPage, ContentKey, CopyClaim, KeepStance, MemberClaims,
-};
-use crate::roles::{FACTS_KEY, tags};
+use crate::copies::rules::claims::{ClaimPage, ContentKey, CopyClaim, MemberClaims};
+use crate::roles::FACTS_KEY;
 
-/// The pause before a failed request is repeated, and the least pause between two surveys.
+/// The pause before a failed request is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(3);
-/// The pause is this many times as long as the last survey.
-const PAUSE_PER_SURVEY: u32 = 20;
 
 /// Asks for a member's claims after a cursor. The answer is `None` while the member starts.
 #[derive(Debug, Serialize, Deserialize)]
@@ -114,26 +108,6 @@ impl PlacementService {
         }
     }
 
-    /// Asks the members of a release without layouts what they hold, again and again.
-    pub(super) async fn survey_old_members(self: Arc<Self>) {
-        let mut changes = self.settings.watch();
-        // A node that places copies stores its facts, which changes the settings.
-        while !self.passes.is_active() && changes.changed().await.is_ok() {}
-        loop {
-            let began = Instant::now();
-            for peer in self.members.connected() {
-                if self.members.may_write(peer)
-                    && self.roles.predates_layouts(peer)
-                    && let Err(error) = self.survey_member(peer).await
-                {
-                    tracing::debug!(peer = %peer.short(), %error, "cannot survey a member's copies");
-                }
-            }
-            jobs::note_run();
-            sleep(RETRY_PAUSE.max(began.elapsed() * PAUSE_PER_SURVEY)).await;
-        }
-    }
-
     /// Reads the members' latest claims without waiting for gossip.
     pub(crate) async fn refresh_claims(self: &Arc<Self>) {
         if self.passes.is_active() {
@@ -176,51 +150,6 @@ impl PlacementService {
         let ends = peers.values_of_connected_writers(CLAIMS_KEY);
         reader.follow(ends).await
     }
-
-    async fn survey_member(self: &Arc<Self>, peer: NodeId) -> CommandResult<()> {
-        let peers = self.members.require_peers()?;
-        let cell = self.cell_snapshot()?;
-        let policy = peers.state_value(peer, tags::KEY_KEEPS).unwrap_or_default();
-        let own_tags = tags::parse(&peers.state_value(peer, tags::KEY).unwrap_or_default());
-        let mut claims = ClaimMap::new();
-        for volume in self.volumes.all() {
-            let name = volume.name().clone();
-            let placement = self.volume_placement(&cell, &name);
-            let old = self.keep.known_old_versions(&volume);
-            let scanned = self
-                .keep
-                .blocking(move |keep| Ok(keep.scanned_items(&volume)?));
-            let (files, _) = scanned.await?;
-            for item in files.values().chain(&old.items) {
-                let Some(head) = item.head.filter(|_| item.copies.is_some()) else {
-                    continue;
-                };
-                let file = (name.clone(), head);
-                let status = self.promises.peer_copy_status(peer, &file).await;
-                let status =
-                    status.ok_or_else(|| CommandError::failed("the member does not answer"))?;
-                let is_tagged = policy == "tagged"
-                    && item.kind == ItemKind::File
-                    && item.tags.iter().any(|tag| own_tags.contains(tag));
-                let stance = if policy == "all" || is_tagged {
-                    KeepStance::Keeps
-                } else {
-                    KeepStance::Neutral
-                };
-                let is_held = status.retained;
-                if is_held {
-                    claims.insert(placement.key_of(item), CopyClaim { is_held, stance });
-                }
-            }
-        }
-
-        let mut known = lock(&self.state.member_claims);
-        if known.get(&peer).and_then(MemberClaims::current).as_deref() != Some(&claims) {
-            known.insert(peer, MemberClaims::from_survey(claims));
-            self.passes.request_pass();
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]
@@ -228,7 +157,7 @@ mod tests {
     use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
 
     use super::*;
-    use crate::copies::rules::claims::ClaimLog;
+    use crate::copies::rules::claims::{ClaimLog, KeepStance};
 
     #[test]
     fn released_requests_keep_their_bytes() {
@@ -248,10 +177,7 @@ mod tests {
         let waits = true;
         assert_request_bytes(&ClaimRequest { cursor, waits }, &[b"\x0c\x09\x01\x01"]);
         let page = log.page_after(FeedCursor::default());
-        assert_answer_bytes::<ClaimRequest>(
-            Some(page),
-            &[b"\x08\0\0\0\x01\x01\0\x01\x02\x09\x01\0"],
-        );
-        assert_answer_bytes::<ClaimRequest>(None, &[b"\x01\0\0\0\0"]);
+        assert_answer_bytes::<ClaimRequest>(Some(page), &[b"\x01\x01\0\x01\x02\x09\x01\0"]);
+        assert_answer_bytes::<ClaimRequest>(None, &[b"\0"]);
     }
 }

@@ -37,7 +37,7 @@ pub(crate) type SettingChanges = BTreeMap<String, Option<String>>;
 #[derive(Clone, Debug)]
 pub(crate) struct MemberSnapshot {
     pub(crate) name: String,
-    /// `None` for a release without layouts, and for a member that has not been heard yet.
+    /// `None` for a member that has not been heard yet.
     pub(crate) facts: Option<NodeFacts>,
     /// The gossiped `--keep`.
     pub(crate) keeps: String,

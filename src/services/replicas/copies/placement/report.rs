@@ -71,7 +71,6 @@ impl CellSnapshot {
             () if self.layout.nodes()[at].is_draining => LayoutNodeState::Draining,
             () if condition.is_lost => LayoutNodeState::Lost,
             () if member.absent_s.is_some() => LayoutNodeState::Away,
-            () if member.facts.is_none() => LayoutNodeState::Old,
             () if condition.is_full => LayoutNodeState::Full,
             () => LayoutNodeState::Active,
         }
@@ -119,9 +118,6 @@ impl CellSnapshot {
             }
             LayoutNodeState::Full => format!(
                 "{name} is under its disk reserve: it keeps its copies, and new ones go to other nodes"
-            ),
-            LayoutNodeState::Old => format!(
-                "{name} runs a release without layouts: it gets no share, and the files that it keeps count"
             ),
             LayoutNodeState::Active
                 if claims.is_none() && load.incoming.files > 0 && at != self.own =>

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use cellfs_base::format::{CellRules, MergeRules};
+use cellfs_base::format;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::state_file::{StateFileError, StateFormat};
 use cellfs_base::sync::lock;
@@ -55,8 +55,6 @@ pub struct PromiseBook {
     /// Signals that the machine has had an input, and may need ticks again.
     pub(super) handled: Notify,
     started: Instant,
-    /// Selects the version of the file.
-    rules: CellRules,
 }
 
 impl PromiseBook {
@@ -77,27 +75,7 @@ impl PromiseBook {
             verified: Mutex::default(),
             handled: Notify::new(),
             started: Instant::now(),
-            rules: CellRules::default(),
         })
-    }
-
-    /// Stores the promises in a version with which no release starts that lacks `rules`. Blocking.
-    pub fn refuse_older_releases(&self, rules: MergeRules) -> io::Result<()> {
-        let _writing = lock(&self.writing);
-        let machine = lock(&self.machine);
-        self.rules.raise_to(rules);
-        if self
-            .format()
-            .read::<Vec<PromiseRecord>>(&self.path)
-            .is_ok_and(|stored| stored.is_some())
-        {
-            return Ok(());
-        }
-        save_promises(self.format(), &self.path, machine.promises())
-    }
-
-    fn format(&self) -> StateFormat {
-        format_under(self.rules.get())
     }
 
     /// Locks the promises.
@@ -149,7 +127,7 @@ impl PromiseBook {
             let machine = lock(&self.machine);
             (machine.promises().clone(), self.count_changes())
         };
-        save_promises(self.format(), &self.path, &promises)?;
+        save_promises(StateFormat::new(format::PROMISES), &self.path, &promises)?;
         self.saved.send_replace(changes);
         Ok(())
     }
@@ -188,18 +166,10 @@ impl PromiseGuard<'_> {
     }
 }
 
-/// The formats differ only in their version. Every release reads this file at its start, and refuses a later version.
-fn format_under(rules: MergeRules) -> StateFormat {
-    match rules {
-        MergeRules::V2 => FILE_FORMAT,
-        later => StateFormat::new(later.number()),
-    }
-}
-
 fn load_promises(path: &Path) -> io::Result<StoredPromises> {
     let mut stored = FILE_FORMAT.read(path);
-    for rules in MergeRules::LATEST.switches() {
-        stored = stored.or_else(|error| format_under(rules).read(path).map_err(|_| error));
+    for version in 3..=format::PROMISES {
+        stored = stored.or_else(|error| StateFormat::new(version).read(path).map_err(|_| error));
     }
     let records: Option<Vec<PromiseRecord>> = stored.map_err(|error| {
         let fix = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
@@ -259,12 +229,6 @@ mod tests {
         assert_eq!(load_promises(&path).unwrap(), promises);
         save_promises(FILE_FORMAT, &path, &promises).unwrap();
         assert_eq!(fs::read(&path).unwrap()[0], 2);
-        let book = PromiseBook::open(path.clone()).unwrap();
-        for rules in MergeRules::LATEST.switches() {
-            book.refuse_older_releases(rules).unwrap();
-            assert_eq!(fs::read(&path).unwrap()[0], rules.number());
-            assert_eq!(load_promises(&path).unwrap(), promises);
-        }
     }
 
     #[test]

@@ -119,15 +119,6 @@ pub struct MemberClaims {
 }
 
 impl MemberClaims {
-    /// Wraps claims that were found by asking about each file.
-    #[must_use]
-    pub fn from_survey(claims: ClaimMap) -> Self {
-        Self {
-            complete: Some(Arc::new(claims)),
-            ..Self::default()
-        }
-    }
-
     /// Returns where to go on reading.
     #[must_use]
     pub fn cursor(&self) -> FeedCursor {
