@@ -220,7 +220,7 @@ impl VolumeHistory {
     }
 
     /// Loads a record commit through the cache.
-    fn load_commit(&self, id: &Oid) -> HistoryResult<Arc<HistoryCommit>> {
+    fn load_commit(&self, id: &Oid) -> RecordResult<Arc<HistoryCommit>> {
         let lock = || lock(&self.caches.commits);
         let key = (self.repo.prune_count(), *id);
         if let Some(s) = lock().get(&key) {

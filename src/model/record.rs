@@ -7,6 +7,7 @@
 //! every node. Starts no threads and accesses storage only through
 //! [`cellfs_storage::git::objects::ObjectStore`].
 
+pub mod ancestry;
 mod applier;
 pub mod attributes;
 pub mod cache;
@@ -32,6 +33,7 @@ pub mod substitute;
 mod temporary;
 pub mod tenure;
 mod text;
+pub mod tree_difference;
 pub mod trie;
 
 use std::sync::Arc;

@@ -88,26 +88,6 @@ pub fn kind_name(kind: FileKind) -> &'static str {
     }
 }
 
-/// Returns a directory's path, by following parents up to the root.
-pub(super) fn path_of(
-    src: RecordStore<'_>,
-    state: &RecordState,
-    dir: FileId,
-) -> HistoryResult<VolumePath> {
-    let mut names = Vec::new();
-    let mut at = dir;
-    let mut visited = BTreeSet::new();
-    while at != FileId::ROOT && visited.insert(at) {
-        let Some(place) = state.name_entry(src, at)? else {
-            break;
-        };
-        names.push(place.name);
-        at = place.parent;
-    }
-    names.reverse();
-    Ok(VolumePath::from_names(&names))
-}
-
 /// The ids of a directory and a name in the directory.
 type NameInDirs = (Vec<FileId>, EntryName);
 
@@ -231,7 +211,7 @@ impl ContestedName {
             stamps.push(stamp_of(src, state, s)?);
         }
 
-        let dir = path_of(src, state, dir)?;
+        let dir = state.directory_path(src, dir)?;
         Ok(Self {
             path: dir.join(name),
             dir,

@@ -13,7 +13,6 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_storage::git::objects::ObjectStore;
 
-use super::conflicts::path_of;
 use super::former_path::find_former_path;
 use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
@@ -120,7 +119,7 @@ impl CommitStep {
             }
             let dir = match dir_paths.get(&name.parent) {
                 Some(known) => VolumePath::clone(known),
-                None => path_of(src, &self.before_state, name.parent)?,
+                None => self.before_state.directory_path(src, name.parent)?,
             };
             let path = dir.join(&name.name);
             dir_paths.insert(name.parent, dir);
@@ -144,7 +143,7 @@ impl CommitStep {
         let after = history.merged_snapshot(&[self.commit.id])?;
         let mut unified = UnifiedDirCache::default();
         for (parent, name) in self.vacated_names(history, below)?.into_values() {
-            let dir = path_of(src, before, parent)?;
+            let dir = before.directory_path(src, parent)?;
             let dirs = unified.ids(src, before, parent)?;
             for entry in visible::entries_for_name(src, before, &dirs, &name)? {
                 let path = dir.join(&entry.name);
@@ -283,7 +282,7 @@ fn has_writes(
         Ok(())
     })?;
     for name in written {
-        let path = path_of(src, &after, name.parent)?.join(&name.name);
+        let path = after.directory_path(src, name.parent)?.join(&name.name);
         if path.starts_with(below) {
             return Ok(true);
         }
@@ -407,7 +406,7 @@ impl VolumeHistory {
         visit: &mut dyn FnMut(&CommitStep) -> HistoryResult<bool>,
     ) -> HistoryResult<()> {
         let snapshots = self.states_before_cut(now)?;
-        let mut walk = self.walk_outlines(&self.tips_with_snapshots(now)?)?;
+        let mut walk = self.walk_outlines(&self.tips_with_snapshots(now)?);
         let is_recent = |stamp| since_ms == 0 || self.time_of(stamp).ms >= since_ms;
         while let Some(outline) = walk.next_if(is_recent)? {
             if outline.removes_names
@@ -450,16 +449,16 @@ impl VolumeHistory {
     /// Goes back from the commit that has deleted a directory to the one that began to empty it.
     /// `rm -r` spans many commits, and the directory is almost empty before the last one.
     fn start_of_removal(&self, last: CommitStep, dir: &VolumePath) -> HistoryResult<CommitStep> {
-        let mut walk = self.walk(&last.commit.frontier)?;
+        let mut walk = self.walk(&last.commit.frontier);
         let mut first = last.clone();
         let mut step = last;
-        while let Some(commit) = walk.pop()? {
+        while let Some(commit) = walk.try_next()? {
             let began_ms = self.time_of(first.commit.stamp).ms;
             if began_ms.saturating_sub(self.time_of(commit.stamp).ms) > REMOVAL_PAUSE_MAX_MS {
+                walk.skip_parents();
                 continue;
             }
             // Commits of other nodes can lie between two commits of the removing node.
-            walk.push_parents(&commit)?;
             if commit.node != first.commit.node {
                 continue;
             }
@@ -495,15 +494,15 @@ impl VolumeHistory {
         let ids = directory_ids(&first.before, dir)?;
         let mut missed = BTreeSet::new();
         let mut began_ms = self.time_of(first.commit.stamp).ms;
-        let mut walk = self.walk(&[last.commit.id])?;
+        let mut walk = self.walk(&[last.commit.id]);
         while missed.len() < DOUBTFUL_FILES_MAX
-            && let Some(commit) = walk.pop()?
+            && let Some(commit) = walk.try_next()?
         {
             let time_ms = self.time_of(commit.stamp).ms;
             if began_ms.saturating_sub(time_ms) > DOUBTFUL_PAUSE_MAX_MS {
+                walk.skip_parents();
                 continue;
             }
-            walk.push_parents(&commit)?;
             let step = self.step_of(commit, &[])?;
             let Some(step) = step.filter(|step| step.before_state.names != step.commit.state.names)
             else {

@@ -87,7 +87,7 @@ impl VolumeHistory {
         let local = self.local_history();
         let all = all_snapshots(&removals, &local).into_iter();
         let latest = all.filter_map(|snapshot| snapshot.commits.first());
-        latest.map(|id| self.load_commit(id)).collect()
+        latest.map(|id| Ok(self.load_commit(id)?)).collect()
     }
 
     /// Returns the states that can stand for the one before a cut, latest first. A node that has missed the commits just

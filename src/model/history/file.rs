@@ -12,7 +12,6 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::{Dot, Stamp};
 use serde::Serialize;
 
-use super::conflicts::path_of;
 use super::snapshot::VolumeSnapshot;
 use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::merge::git_import::PATH_BIT;
@@ -86,7 +85,7 @@ fn file_at(
     let mut dots: BTreeSet<Dot> = stamps.map(Stamp::dot).collect();
     dots.extend(&places);
     Ok(Some(FileAtCommit {
-        path: path_of(src, state, place.parent)?.join(&place.name),
+        path: state.directory_path(src, place.parent)?.join(&place.name),
         record,
         dots,
         places,
@@ -145,7 +144,7 @@ impl VolumeHistory {
 
         let mut out: Vec<FileHistoryEvent> = Vec::new();
         let tips = self.tips_with_snapshots(current)?;
-        let mut walk = self.walk_outlines(&tips)?;
+        let mut walk = self.walk_outlines(&tips);
         let tips = BTreeSet::from_iter(tips);
         let local_tips = self.local_history().tips;
         while let Some(step) = walk.next()? {
@@ -299,9 +298,9 @@ impl VolumeHistory {
         current: &HistoryTip,
         path: &VolumePath,
     ) -> HistoryResult<Option<VolumeSnapshot>> {
-        let mut walk = self.walk(&self.tips_with_snapshots(current)?)?;
+        let mut walk = self.walk(&self.tips_with_snapshots(current)?);
         let mut last: Option<Oid> = None;
-        while let Some(step) = walk.next()? {
+        while let Some(step) = walk.try_next()? {
             // Most commits do not change the name trie.
             if last.replace(step.state.names) == Some(step.state.names) {
                 continue;

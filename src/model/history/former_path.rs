@@ -3,7 +3,6 @@
 use cellfs_base::path::VolumePath;
 
 use super::HistoryResult;
-use super::conflicts::path_of;
 use super::snapshot::VolumeSnapshot;
 use crate::merge::intent::IntentContext;
 use crate::record::RecordStore;
@@ -31,7 +30,7 @@ pub(super) fn find_former_path(
             .flat_map(|entry| entry.dirs)
         {
             if state.name_entry(src, id)?.is_some() {
-                let dir = path_of(src, &state, id)?;
+                let dir = state.directory_path(src, id)?;
                 let former = below.iter().fold(dir, |path, name| path.join(name));
                 return Ok(Some(former).filter(|former| former != path));
             }

@@ -55,9 +55,9 @@ impl VolumeHistory {
     ) -> HistoryResult<Vec<LocalLogEntry>> {
         let removals = now.removals()?;
         let mut entries = Vec::new();
-        let mut walk = self.walk(&self.local_history().tips)?;
+        let mut walk = self.walk(&self.local_history().tips);
         while entries.len() < limit
-            && let Some(step) = walk.next()?
+            && let Some(step) = walk.try_next()?
         {
             let is_local = removals.stand_in(step.stamp.dot()).is_some();
             let Some(id) = step.content.filter(|_| is_local) else {

@@ -198,11 +198,11 @@ impl VolumeHistory {
             merges: Vec::new(),
         };
         reporter.add_join(&now.heads, now.state, &now.stage)?;
-        let mut walk = self.walk(&now.heads)?;
+        let mut walk = self.walk(&now.heads);
         let mut left = STEPS_MAX;
         while reporter.merges.len() < limit
             && left > 0
-            && let Some(step) = walk.next()?
+            && let Some(step) = walk.try_next()?
         {
             left -= 1;
             reporter.add_commit(&step)?;
@@ -320,7 +320,7 @@ impl MergeReporter<'_> {
         // The file may have been renamed since.
         let src = history.source(&*now.stage);
         let path = match now.state.name_entry(src, f.id)? {
-            Some(p) => path_of(src, &now.state, p.parent)?.join(&p.name),
+            Some(p) => now.state.directory_path(src, p.parent)?.join(&p.name),
             None => path.clone(),
         };
         // One file of a store would not fit the others.

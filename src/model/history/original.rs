@@ -3,7 +3,7 @@
 //! A rewritten commit has lost its headers, and several commits of one second can share its author and message. Its tree is
 //! the original's tree as clones see it, without the purged files. Threads: any.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 
 use cellfs_base::id::Oid;
 use cellfs_storage::git::objects::ObjectStore;
@@ -12,7 +12,8 @@ use super::{ExportCheck, ExportedFiles};
 use crate::merge::view::{MERGE_HEADER, dot_of};
 use crate::record::RecordResult;
 use crate::record::git_commit::GitCommit;
-use crate::record::git_tree::{self, TreeEntry};
+use crate::record::git_tree::TreeEntry;
+use crate::record::tree_difference::{DifferingEntry, walk_difference};
 
 /// A commit that may be the original of a rewritten one.
 #[derive(Clone, Copy, Debug)]
@@ -44,31 +45,19 @@ impl CandidateDifference {
         purged: &HashSet<Oid>,
     ) -> RecordResult<Self> {
         let mut difference = Self::default();
-        let mut pending = vec![(Vec::new(), [Some(rewritten), Some(candidate)])];
-        while let Some((directory, [first, second])) = pending.pop() {
-            let first = git_tree::read_by_name(objs, first)?;
-            let second = git_tree::read_by_name(objs, second)?;
-            for name in BTreeSet::from_iter(first.keys().chain(second.keys())) {
-                let entries = [first.get(name), second.get(name)];
-                if entries[0] == entries[1] {
-                    continue;
+        for entry in walk_difference(objs, [Some(rewritten), Some(candidate)], |_| true) {
+            let DifferingEntry { path, files, .. } = entry?;
+            match files {
+                [Some(exported), own] => {
+                    difference.exported.insert(path.clone(), Some(exported.id));
+                    difference.unmatched.insert(path, own);
                 }
-
-                let path = git_tree::join_path(&directory, name);
-                match entries.map(|entry| entry.filter(|entry| !entry.is_tree())) {
-                    [Some(exported), own] => {
-                        difference.exported.insert(path.clone(), Some(exported.id));
-                        difference.unmatched.insert(path.clone(), own.cloned());
-                    }
-                    [None, Some(own)] if purged.contains(&own.id) => difference.purged += 1,
-                    [None, Some(own)] => {
-                        difference.exported.insert(path.clone(), None);
-                        difference.extra.insert(path.clone(), own.clone());
-                    }
-                    [None, None] => {}
+                [None, Some(own)] if purged.contains(&own.id) => difference.purged += 1,
+                [None, Some(own)] => {
+                    difference.exported.insert(path.clone(), None);
+                    difference.extra.insert(path, own);
                 }
-                let trees = entries.map(|entry| Some(entry.filter(|entry| entry.is_tree())?.id));
-                pending.push((path, trees));
+                [None, None] => {}
             }
         }
         Ok(difference)

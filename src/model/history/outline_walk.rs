@@ -4,7 +4,7 @@
 
 use std::collections::BinaryHeap;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use cellfs_base::id::Oid;
 use cellfs_base::interrupt;
@@ -13,8 +13,8 @@ use cellfs_base::sync::lock;
 use cellfs_storage::git::objects::ObjectStore;
 
 use super::index::{CommitIndex, CommitTable, IndexedCommit};
-use super::timeline::HistoryWalk;
 use super::{HistoryCommit, HistoryResult, HistoryTip, VolumeHistory};
+use crate::record::ancestry::Ancestry;
 use crate::record::state::NameEntry;
 use crate::record::trie;
 
@@ -48,7 +48,7 @@ pub(super) enum OutlineWalk<'a> {
         heap: BinaryHeap<(Stamp, Oid, u32)>,
         is_visited: Vec<bool>,
     },
-    Decoding(HistoryWalk<'a>),
+    Decoding(Ancestry<'a, Arc<HistoryCommit>>),
 }
 
 impl OutlineWalk<'_> {
@@ -71,12 +71,12 @@ impl OutlineWalk<'_> {
                 }
             }
             Self::Decoding(walk) => {
-                while let Some(commit) = walk.pop()? {
+                while let Some(commit) = walk.try_next()? {
                     if is_wanted(commit.stamp) {
-                        walk.push_parents(&commit)?;
                         let removes_names = true;
                         return Ok(Some(outline_of(&commit, removes_names)));
                     }
+                    walk.skip_parents();
                 }
             }
         }
@@ -130,12 +130,10 @@ impl VolumeHistory {
     }
 
     /// Walks the history of `tips`.
-    pub(super) fn walk_outlines(&self, tips: &[Oid]) -> HistoryResult<OutlineWalk<'_>> {
-        match self.try_indexed_walk(tips) {
-            Ok(Some(walk)) => Ok(walk),
-            // A query that ends above a damaged commit still succeeds.
-            Ok(None) | Err(_) => self.walk(tips).map(OutlineWalk::Decoding),
-        }
+    pub(super) fn walk_outlines(&self, tips: &[Oid]) -> OutlineWalk<'_> {
+        // A query that ends above a damaged commit still succeeds.
+        let indexed = self.try_indexed_walk(tips).ok().flatten();
+        indexed.unwrap_or_else(|| OutlineWalk::Decoding(self.walk(tips)))
     }
 
     fn try_indexed_walk(&self, tips: &[Oid]) -> HistoryResult<Option<OutlineWalk<'_>>> {

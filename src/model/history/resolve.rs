@@ -5,7 +5,7 @@
 //! concurrent writes. Two concurrent, different resolutions produce a single new conflict.
 
 use cellfs_base::clock;
-use cellfs_base::id::{FileId, Oid};
+use cellfs_base::id::Oid;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_storage::git::objects::ObjectKind;
@@ -83,11 +83,10 @@ impl VolumeHistory {
         let no = || HistoryError::NoConflict(path.clone());
         let name = names.pop().ok_or_else(no)?;
         let state = &now.state;
-        let dirs = match (IntentContext { src, state }).lookup_path(&names)? {
-            Some(dir) if dir.kind == FileKind::Dir => dir.dirs,
-            None if names.is_empty() => vec![FileId::ROOT],
-            _ => return Err(HistoryError::NotNow(path.clone())),
-        };
+        let dirs = IntentContext { src, state }.directory_ids(&names)?;
+        if dirs.is_empty() {
+            return Err(HistoryError::NotNow(path.clone()));
+        }
         let at = (dirs, name);
         let mut claimed = ContestedName::read(src, &now.state, &at)?;
         claimed.add_database_copies(DatabaseCopies::find(

@@ -308,11 +308,11 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
 
     /// Returns false for a special file, and for a directory without any other file.
     fn can_be_in_git(&self, entry: &VisibleEntry) -> HistoryResult<bool> {
-        let mut todo = vec![entry.clone()];
-        while let Some(entry) = todo.pop() {
-            if entry.kind == FileKind::Dir {
-                todo.extend(self.sight.list(&entry.dirs)?);
-            } else if entry.kind.has_bytes() {
+        for found in self
+            .sight
+            .walk(VolumePath::ROOT, vec![entry.clone()], |_| true)
+        {
+            if found?.1.kind.has_bytes() {
                 return Ok(true);
             }
         }
@@ -554,16 +554,13 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
 
     /// Schedules the extra entries and descendants for deletion, except for entries moved back.
     fn schedule_deletions(&mut self, deletions: &mut ScheduledDeletions) -> HistoryResult<()> {
-        let mut todo = std::mem::take(&mut self.extra);
-        while let Some(s) = todo.pop() {
-            if self.moved.contains(&s.id()) {
-                continue;
+        let extra = std::mem::take(&mut self.extra);
+        let is_doomed = |entry: &VisibleEntry| !self.moved.contains(&entry.id());
+        for found in self.sight.walk(VolumePath::ROOT, extra, is_doomed) {
+            let (_, entry) = found?;
+            if is_doomed(&entry) {
+                deletions.insert(key(&entry), (deletions.len() as u64, entry));
             }
-            if s.kind == FileKind::Dir {
-                todo.extend(self.sight.list(&s.dirs)?);
-            }
-            let n = deletions.len() as u64;
-            deletions.insert(key(&s), (n, s));
         }
         Ok(())
     }
@@ -575,12 +572,8 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
         deletions: &mut ScheduledDeletions,
         s: &VisibleEntry,
     ) -> HistoryResult<()> {
-        let mut todo = vec![s.clone()];
-        while let Some(s) = todo.pop() {
-            if s.kind == FileKind::Dir {
-                todo.extend(self.sight.list(&s.dirs)?);
-            }
-            deletions.remove(&key(&s));
+        for found in self.sight.walk(VolumePath::ROOT, vec![s.clone()], |_| true) {
+            deletions.remove(&key(&found?.1));
         }
         self.moved.insert(s.id());
         Ok(())

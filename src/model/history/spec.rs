@@ -159,12 +159,13 @@ impl VolumeHistory {
     }
 
     pub(super) fn commits_up_to(&self, heads: &[Oid], at_ms: u64) -> HistoryResult<CommitsUpTo> {
-        let mut walk = self.walk(heads)?;
+        let mut walk = self.walk(heads);
         let mut found = CommitsUpTo::default();
-        while let Some(step) = walk.pop()? {
+        while let Some(step) = walk.try_next()? {
             let time = self.time_of(step.stamp);
             if time.ms <= at_ms {
                 found.tips.push(step.id);
+                walk.skip_parents();
                 continue;
             }
             if time.is_in_doubt_at(at_ms) {
@@ -175,7 +176,6 @@ impl VolumeHistory {
             }
             found.next_ms = Some(found.next_ms.map_or(time.ms, |ms| ms.min(time.ms)));
             found.has_hole |= step.lacks_parents;
-            walk.push_parents(&step)?;
         }
         Ok(found)
     }
@@ -244,8 +244,8 @@ impl VolumeHistory {
         // A purge also puts exported commits into the history, and an exported merge has no dot to find it by.
         let is_original_merge = is_derived_merge && c.header(EXPORT_HEADER).is_none();
         let may_be_rewritten = dot.is_none() && !is_original_merge && is_from_folder;
-        let mut walk = self.walk(&self.all_tips(now))?;
-        while let Some(step) = walk.next()? {
+        let mut walk = self.walk(&self.all_tips(now));
+        while let Some(step) = walk.try_next()? {
             // A purge rewrites commits without their headers, and keeps their authors and messages.
             if let Some(id) = step.content.filter(|_| may_be_rewritten)
                 && let Ok(commit) = git_commit::read(&*now.stage, &id)

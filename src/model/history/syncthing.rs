@@ -10,7 +10,6 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
 use cellfs_storage::git::objects::LayeredStore;
 
-use super::conflicts::path_of;
 use super::{HistoryResult, HistoryTip, VolumeHistory};
 use crate::merge::trash::is_trash;
 use crate::record::state::NameEntry;
@@ -104,7 +103,7 @@ impl VolumeHistory {
         let src = self.source(&*now.stage);
         let mut files = SyncthingFiles::default();
         for entry in entries {
-            let dir = path_of(src, &now.state, entry.parent)?;
+            let dir = now.state.directory_path(src, entry.parent)?;
             if holds_discarded_files(&dir) {
                 continue;
             }

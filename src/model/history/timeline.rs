@@ -1,6 +1,6 @@
 //! Walks record commits from newest to oldest.
 
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
@@ -9,43 +9,14 @@ use cellfs_storage::git::repo::StoredHistory;
 
 use super::{HistoryCommit, HistoryResult, VolumeHistory};
 use crate::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
+use crate::record::ancestry::{Ancestry, AncestryOrder, WalkedCommit};
 use crate::record::draft::DotResolver;
 use crate::record::removal::HistoryRemovals;
 use crate::record::{RecordResult, commit, git_commit};
 
-/// Yields commits in descending stamp order, without duplicates.
-pub(super) struct HistoryWalk<'a> {
-    history: &'a VolumeHistory,
-    heap: BinaryHeap<(Stamp, Oid)>,
-    visited: HashSet<Oid>,
-}
-
-impl HistoryWalk<'_> {
-    pub(super) fn push(&mut self, id: Oid) -> HistoryResult<()> {
-        if self.visited.insert(id) {
-            let step = self.history.load_commit(&id)?;
-            self.heap.push((step.stamp, id));
-        }
-        Ok(())
-    }
-
-    /// Returns the next commit. The parents are visited only after [`Self::push_parents`].
-    pub(super) fn pop(&mut self) -> HistoryResult<Option<Arc<HistoryCommit>>> {
-        let next = self.heap.pop().map(|(_, id)| self.history.load_commit(&id));
-        next.transpose()
-    }
-
-    pub(super) fn push_parents(&mut self, step: &HistoryCommit) -> HistoryResult<()> {
-        step.frontier.iter().try_for_each(|id| self.push(*id))
-    }
-
-    /// Returns the next commit and queues the parents.
-    pub(super) fn next(&mut self) -> HistoryResult<Option<Arc<HistoryCommit>>> {
-        let step = self.pop()?;
-        if let Some(s) = &step {
-            self.push_parents(s)?;
-        }
-        Ok(step)
+impl WalkedCommit for Arc<HistoryCommit> {
+    fn stamp_and_parents(&self) -> (Stamp, &[Oid]) {
+        (self.stamp, &self.frontier)
     }
 }
 
@@ -56,16 +27,10 @@ pub(super) struct ClientAttribution {
 }
 
 impl VolumeHistory {
-    pub(super) fn walk(&self, heads: &[Oid]) -> HistoryResult<HistoryWalk<'_>> {
-        let mut walk = HistoryWalk {
-            history: self,
-            heap: BinaryHeap::new(),
-            visited: HashSet::new(),
-        };
-        for h in heads {
-            walk.push(*h)?;
-        }
-        Ok(walk)
+    /// Walks the history of `heads` in descending stamp order, through the cache of commits.
+    pub(super) fn walk(&self, heads: &[Oid]) -> Ancestry<'_, Arc<HistoryCommit>> {
+        let read = move |id: &Oid| self.load_commit(id);
+        Ancestry::with_reader(read, heads.to_vec(), AncestryOrder::LatestFirst)
     }
 
     /// Returns the name that the author of a commit had at the time, or an empty name if unknown.
@@ -120,17 +85,16 @@ impl VolumeHistory {
         let Some(first) = stamps.first() else {
             return Ok(out);
         };
-        let mut walk = self.walk(heads)?;
+        let mut walk = self.walk(heads);
         while out.len() < stamps.len()
-            && let Some(step) = walk.pop()?
+            && let Some(step) = walk.try_next()?
         {
             if step.stamp < *first {
                 break;
             }
             if stamps.contains(&step.stamp) {
-                out.insert(step.stamp.dot(), step.clone());
+                out.insert(step.stamp.dot(), step);
             }
-            walk.push_parents(&step)?;
         }
         Ok(out)
     }
@@ -178,21 +142,21 @@ impl<'a> HistoryAncestry<'a> {
     /// Returns the commit `dot`, or else its earliest kept descendant.
     fn search(&self, dot: Dot) -> RecordResult<Option<DotMatch>> {
         let mut descendant: Option<(Stamp, Oid)> = None;
-        let mut queue: VecDeque<Oid> = self.heads.iter().copied().collect();
-        let mut visited: HashSet<Oid> = queue.iter().copied().collect();
-        while let Some(id) = queue.pop_front() {
-            let c = commit::decode(&StoredHistory(&self.history.repo), &id)?;
+        let stored = StoredHistory(&self.history.repo);
+        let mut walk = Ancestry::new(&stored, self.heads.to_vec(), AncestryOrder::BreadthFirst);
+        while let Some(c) = walk.try_next()? {
             if c.head.stamp.dot() == dot {
                 return Ok(Some(DotMatch {
-                    commit: id,
+                    commit: c.id,
                     is_exact: true,
                 }));
             }
             // If a commit has not seen the dot, neither have the commit's ancestors.
             if c.head.has_seen(dot) {
-                let candidate = c.lacks_parents().then_some((c.head.stamp, id));
+                let candidate = c.lacks_parents().then_some((c.head.stamp, c.id));
                 descendant = descendant.into_iter().chain(candidate).min();
-                queue.extend(c.frontier.iter().copied().filter(|p| visited.insert(*p)));
+            } else {
+                walk.skip_parents();
             }
         }
         Ok(descendant.map(|(_, commit)| DotMatch {

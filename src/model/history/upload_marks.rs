@@ -10,7 +10,7 @@ use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
 use cellfs_storage::git::objects::LayeredStore;
 
-use super::conflicts::{PathConflict, PathConflictVersion, path_of};
+use super::conflicts::{PathConflict, PathConflictVersion};
 use super::timeline::HistoryAncestry;
 use super::{HistoryResult, HistoryTip, VolumeHistory};
 use crate::record::commit::{self, has_seen};
@@ -104,7 +104,10 @@ impl VolumeHistory {
             ) else {
                 continue;
             };
-            let path = path_of(src, &now.state, place.parent)?.join(&place.name);
+            let path = now
+                .state
+                .directory_path(src, place.parent)?
+                .join(&place.name);
             let snapshot = self.current_snapshot(now);
             let Some(entry) = snapshot.find(&path)? else {
                 continue;

@@ -13,6 +13,7 @@ use crate::merge::git_import::renames::{self, RenameCandidate};
 use crate::merge::repository::directory::{components, join_paths, split_last_name};
 use crate::record::RecordResult;
 use crate::record::git_tree::{self, GITLINK, GitTreeEdits, TREE, TreeEntry};
+use crate::record::tree_difference::walk_difference;
 
 /// The old and the new path of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,18 +76,13 @@ pub fn find_directory_renames(
 ) -> RecordResult<Vec<DirectoryRename>> {
     let mut removed = Vec::new();
     let mut added = Vec::new();
-    let mut pending = vec![(Vec::new(), old, new)];
-    while let Some((dir, old, new)) = pending.pop() {
-        let mut new_subtrees = read_subtrees(objs, new)?;
-        for (name, old) in read_subtrees(objs, old)? {
-            match new_subtrees.remove(&name) {
-                Some(new) if new == old => {}
-                Some(new) => pending.push((join_paths(&dir, &name), old, new)),
-                None => removed.push((join_paths(&dir, &name), old)),
-            }
+    for entry in walk_difference(objs, [Some(old), Some(new)], |trees| !trees.contains(&None)) {
+        let entry = entry?;
+        match entry.subtrees {
+            [Some(old), None] => removed.push((entry.path, old)),
+            [None, Some(new)] => added.push((entry.path, new)),
+            _ => {}
         }
-        let new_subtrees = new_subtrees.into_iter();
-        added.extend(new_subtrees.map(|(name, new)| (join_paths(&dir, &name), new)));
     }
     if removed.is_empty() || added.is_empty() {
         return Ok(Vec::new());
@@ -113,12 +109,6 @@ pub fn find_directory_renames(
         from: from[0].to_vec(),
     };
     Ok(sole.map(rename).collect())
-}
-
-fn read_subtrees(objs: &dyn ObjectStore, tree: Oid) -> RecordResult<BTreeMap<Vec<u8>, Oid>> {
-    let entries = git_tree::read(objs, &tree)?.into_iter();
-    let subtrees = entries.filter(TreeEntry::is_tree);
-    Ok(subtrees.map(|entry| (entry.name, entry.id)).collect())
 }
 
 /// Pairs the paths of each object that each side has exactly once.

@@ -44,6 +44,36 @@ impl IntentContext<'_> {
         visible::list(self.src, self.state, dirs)
     }
 
+    /// Yields the entries `tops` of the directory `above` with their paths, the last one first. All that is below a
+    /// directory follows it, if `enters` accepts the directory.
+    pub fn walk(
+        self,
+        above: &VolumePath,
+        tops: Vec<VisibleEntry>,
+        enters: impl Fn(&VisibleEntry) -> bool,
+    ) -> impl Iterator<Item = RecordResult<(VolumePath, VisibleEntry)>> {
+        let mut stack = Vec::from_iter(tops.into_iter().map(|top| (above.join(&top.name), top)));
+        std::iter::from_fn(move || {
+            let (path, entry) = stack.pop()?;
+            if entry.kind == FileKind::Dir && enters(&entry) {
+                match self.list(&entry.dirs) {
+                    Ok(below) => stack.extend(below.into_iter().map(|e| (path.join(&e.name), e))),
+                    Err(error) => return Some(Err(error)),
+                }
+            }
+            Some(Ok((path, entry)))
+        })
+    }
+
+    /// Returns the ids of the directory that `names` lead to from the root. A missing directory has none.
+    pub fn directory_ids(self, names: &[EntryName]) -> RecordResult<Vec<FileId>> {
+        Ok(match self.lookup_path(names)? {
+            Some(entry) => entry.dirs,
+            None if names.is_empty() => vec![FileId::ROOT],
+            None => Vec::new(),
+        })
+    }
+
     /// Returns the path at which a record is located, unless the record has no place.
     pub fn path_of(self, mut id: FileId) -> RecordResult<Option<VolumePath>> {
         let mut names = Vec::new();

@@ -1,37 +1,15 @@
 //! Compares a pushed tree with the tree of the folder. Equal subtrees are never opened.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use cellfs_base::id::Oid;
 use cellfs_storage::git::objects::ObjectStore;
 
 use crate::record::RecordResult;
-use crate::record::git_tree;
-use crate::record::git_tree::TreeEntry;
+use crate::record::tree_difference::{list_differing, walk_difference};
 
 /// Most paths that one push may add by repeating identical subtrees. The import needs about 3 kB of memory for each.
 pub const REPEATED_PATHS_MAX: u64 = 100_000;
-
-/// Returns the pairs of entries that differ between two directories.
-fn differing_entries(
-    objs: &dyn ObjectStore,
-    trees: [Option<Oid>; 2],
-) -> RecordResult<Vec<[Option<TreeEntry>; 2]>> {
-    let mut rows: BTreeMap<Vec<u8>, [Option<TreeEntry>; 2]> = BTreeMap::new();
-    for (side, tree) in trees.iter().enumerate() {
-        if let Some(tree) = tree.filter(|id| trees[0] != trees[1] && !id.is_empty_tree()) {
-            for entry in git_tree::read(objs, &tree)? {
-                let row = rows.entry(entry.name.clone()).or_default();
-                row[side] = Some(entry);
-            }
-        }
-    }
-    Ok(rows.into_values().filter(|[a, b]| a != b).collect())
-}
-
-fn subtree(entry: Option<TreeEntry>) -> Option<Oid> {
-    entry.filter(TreeEntry::is_tree).map(|entry| entry.id)
-}
 
 /// Returns whether two trees check out the same files. Such trees may still differ in empty
 /// subtrees and in the spelling of modes, such as `100664` for `100644`.
@@ -39,13 +17,9 @@ fn subtree(entry: Option<TreeEntry>) -> Option<Oid> {
 /// # Errors
 /// If a tree cannot be read.
 pub fn have_same_files(objs: &dyn ObjectStore, a: Oid, b: Oid) -> RecordResult<bool> {
-    let mut pending = vec![[Some(a), Some(b)]];
-    while let Some(trees) = pending.pop() {
-        for row in differing_entries(objs, trees)? {
-            if row.iter().flatten().any(|entry| !entry.is_tree()) {
-                return Ok(false);
-            }
-            pending.push(row.map(subtree));
+    for entry in walk_difference(objs, [Some(a), Some(b)], |_| true) {
+        if entry?.files != [None, None] {
+            return Ok(false);
         }
     }
     Ok(true)
@@ -78,9 +52,9 @@ pub fn count_changed_paths(
         if totals.contains_key(&trees) {
             continue;
         }
-        let rows = differing_entries(objs, trees)?;
+        let rows = list_differing(objs, b"", trees)?;
         let own = rows.len() as u64;
-        let below = rows.into_iter().map(|row| row.map(subtree));
+        let below = rows.into_iter().map(|row| row.subtrees);
         let below: Vec<_> = below.filter(|[_, new]| new.is_some()).collect();
         let add = |sum: u64, pair| Some(sum.saturating_add(*totals.get(pair)?));
         if let Some(total) = below.iter().try_fold(own, add) {

@@ -11,7 +11,8 @@ use cellfs_storage::git::objects::ObjectStore;
 use crate::merge::git_import::renames::{self, RenameCandidate};
 use crate::merge::repository::directory::components;
 use crate::record::RecordResult;
-use crate::record::git_tree::{self, GITLINK, TREE, TreeEntry, join_path};
+use crate::record::git_tree::{self, GITLINK, TREE, join_path};
+use crate::record::tree_difference::walk_difference;
 
 type BlobsByPath = BTreeMap<Vec<u8>, Oid>;
 
@@ -53,21 +54,14 @@ fn list_changed_files(
     other: Option<Oid>,
 ) -> RecordResult<BlobsByPath> {
     let mut files = BlobsByPath::new();
-    let mut pending = vec![(top.to_vec(), tree, other)];
-    while let Some((dir, tree, other)) = pending.pop() {
-        let mut others = git_tree::read_by_name(objs, other)?;
-        for entry in git_tree::read(objs, &tree)? {
-            let other = others.remove(&entry.name);
-            if other.as_ref().is_some_and(|other| other.id == entry.id) {
-                continue;
-            }
-            let path = join_path(&dir, &entry.name);
-            if entry.is_tree() {
-                let other = other.filter(TreeEntry::is_tree);
-                pending.push((path, entry.id, other.map(|other| other.id)));
-            } else if entry.mode != GITLINK && !entry.id.is_empty_blob() {
-                files.insert(path, entry.id);
-            }
+    for entry in walk_difference(objs, [other, Some(tree)], |[_, own]| own.is_some()) {
+        let entry = entry?;
+        if let [other, Some(own)] = entry.files
+            && other.is_none_or(|other| other.id != own.id)
+            && own.mode != GITLINK
+            && !own.id.is_empty_blob()
+        {
+            files.insert(join_path(top, &entry.path), own.id);
         }
     }
     Ok(files)

@@ -5,12 +5,14 @@
 //! state can be browsed without a local index.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use cellfs_base::bytes_lru::BytesLru;
 use cellfs_base::encoding::DecodeError;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
 use serde::{Deserialize, Serialize};
 
@@ -236,6 +238,24 @@ impl RecordState {
     /// Fails if the state cannot be read.
     pub fn record(&self, src: RecordStore<'_>, id: FileId) -> RecordResult<Option<Record>> {
         trie::get(src, self.ids, &id)
+    }
+
+    /// Returns the path of a directory. The path of one that does not lead to the root begins at its topmost name.
+    pub fn directory_path(
+        &self,
+        src: RecordStore<'_>,
+        mut dir: FileId,
+    ) -> RecordResult<VolumePath> {
+        let mut names = Vec::new();
+        let mut visited = BTreeSet::from([FileId::ROOT]);
+        while visited.insert(dir)
+            && let Some(place) = self.name_entry(src, dir)?
+        {
+            names.push(place.name);
+            dir = place.parent;
+        }
+        names.reverse();
+        Ok(VolumePath::from_names(&names))
     }
 
     /// Returns the primary name of a file, if the file has a visible location.

@@ -11,6 +11,7 @@ use cellfs_control::failure::CommandResult;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::stores::finder::{StoreFinder, StorePlace};
 use cellfs_model::merge::visible::{self, VersionRef, VisibleEntry};
+use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::model::{FileKind, Record, TypedBlob};
 use cellfs_model::record::{RecordResult, RecordStore, commit};
@@ -65,10 +66,8 @@ impl FormerPaths {
         let decode = |id: &Oid| commit::decode(&history, id).map_err(VolumeError::from);
 
         let mut found = Self::default();
-        let mut pending = view.head_ids();
-        let mut visited: HashSet<Oid> = pending.iter().copied().collect();
-        while let Some(id) = pending.pop() {
-            let child = decode(&id)?;
+        for child in Ancestry::new(&history, view.head_ids(), AncestryOrder::DepthFirst) {
+            let child = child.map_err(VolumeError::from)?;
             let time = volume.repo().commit_times().time_of(child.head.stamp);
             let time_ms = if time.is_reliable {
                 time.ms
@@ -87,9 +86,6 @@ impl FormerPaths {
                     is_wanted,
                 };
                 search.run(&mut found).map_err(VolumeError::from)?;
-                if visited.insert(*parent) {
-                    pending.push(*parent);
-                }
             }
         }
         Ok(found)

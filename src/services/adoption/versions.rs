@@ -32,15 +32,6 @@ pub(super) fn context_of<'a>(volume: &'a Volume, view: &'a View) -> IntentContex
     }
 }
 
-/// Returns the ids of the directory with a path. A missing directory has none.
-fn find_directory(context: IntentContext<'_>, names: &[EntryName]) -> RecordResult<Vec<FileId>> {
-    Ok(match context.lookup_path(names)? {
-        Some(entry) => entry.dirs,
-        None if names.is_empty() => vec![FileId::ROOT],
-        None => Vec::new(),
-    })
-}
-
 /// Returns the entry at `path`, and the conflict copies of that name.
 pub(super) fn entries_at(
     context: IntentContext<'_>,
@@ -50,7 +41,7 @@ pub(super) fn entries_at(
     let Some(name) = names.pop() else {
         return Ok(Vec::new());
     };
-    let dirs = find_directory(context, &names)?;
+    let dirs = context.directory_ids(&names)?;
     if dirs.is_empty() {
         return Ok(Vec::new());
     }
@@ -145,7 +136,9 @@ impl AdoptionService {
         let history = self.volumes.history(&volume);
         let snapshot = history.current_snapshot(&history_tip(&view));
         let context = context_of(&volume, &view);
-        let dirs = find_directory(context, &command.dir.names()).map_err(VolumeError::from)?;
+        let dirs = context
+            .directory_ids(&command.dir.names())
+            .map_err(VolumeError::from)?;
         for (name, answer) in command.names.iter().zip(&mut answers) {
             if has_local_entry(&volume, &dirs, name)? {
                 answer.is_ignored = true;

@@ -3,7 +3,7 @@
 //! Invariant: a named revision has only content that a remaining member holds. A database, a store and a git
 //! repository go back as a whole. Threads: a blocking thread of the runtime.
 
-use std::collections::{BTreeMap, BinaryHeap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use cellfs_base::id::{FileId, NodeId, Oid};
@@ -16,8 +16,9 @@ use cellfs_model::merge::databases::sidecar_names;
 use cellfs_model::merge::groups::{FileGroup, GroupFinder};
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::stores::finder::StoreFinder;
+use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
 use cellfs_model::record::model::FileKind;
-use cellfs_model::record::{commit, git_commit, git_tree};
+use cellfs_model::record::{git_commit, git_tree};
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::history::paths::ViewPathResolver;
@@ -121,23 +122,17 @@ fn list_units(
 /// Lists the commits of a view, latest first, until some time before `oldest`.
 fn list_commits(view: &View, oldest: Stamp) -> VolumeResult<Vec<PastCommit>> {
     let objs = &*view.stage;
-    let mut queue = BinaryHeap::from_iter(view.heads.iter().map(|head| (head.stamp, head.id)));
-    let mut queued = HashSet::new();
+    let mut walk = Ancestry::new(objs, view.head_ids(), AncestryOrder::LatestFirst);
     let mut commits = Vec::new();
     let mut earlier_count = 0;
     while earlier_count < EARLIER_COMMITS_MAX
-        && let Some((stamp, id)) = queue.pop()
+        && let Some(record) = walk.try_next()?
     {
-        let record = commit::decode(objs, &id)?;
-        for parent in &record.frontier {
-            if queued.insert(*parent) {
-                queue.push((commit::decode(objs, parent)?.head.stamp, *parent));
-            }
-        }
+        let stamp = record.head.stamp;
         earlier_count += usize::from(stamp < oldest);
         if let Some(content) = record.head.content {
             commits.push(PastCommit {
-                id,
+                id: record.id,
                 stamp,
                 tree: git_commit::read(objs, &content)?.tree,
                 parents: record.frontier,

@@ -2,12 +2,13 @@
 //!
 //! Invariant: an update reads only the commits since the last update. Threads: any that may block.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::metrics::OperationTimer;
 use cellfs_base::stamp::Stamp;
 use cellfs_model::history::VolumeHistory;
+use cellfs_model::record::ancestry::Ancestry;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::{RecordResult, RecordStore, commit, trie};
@@ -75,20 +76,14 @@ impl VersionCensus {
         }
 
         let known = before.as_ref().map(View::seen).unwrap_or_default();
-        let mut queue = view.head_ids();
-        let mut visited: HashSet<Oid> = queue.iter().copied().collect();
-        while let Some(id) = queue.pop() {
-            let commit = commit::decode(src.objs, &id)?;
-            if commit::has_seen(&known, commit.head.stamp.dot()) {
-                continue;
-            }
+        for commit in Ancestry::beyond(src.objs, view.head_ids(), &known) {
+            let commit = commit?;
             // What the commit takes from its other parents is noted at those.
             let earlier = match commit.frontier.first() {
                 Some(parent) => commit::state_of(src.objs, parent)?.ids,
                 None => empty,
             };
             self.note_changes(src, [earlier, commit.state.ids], commit.head.stamp)?;
-            queue.extend(commit.frontier.iter().filter(|id| visited.insert(**id)));
         }
         Ok(())
     }

@@ -10,52 +10,26 @@ use cellfs_model::history::ExportedFiles;
 use cellfs_model::record::RecordResult;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 
-use super::listing::{self, TreeListing};
-use super::rules::DirectoryRules;
+use super::former_rules::DirectoryWithRules;
+use super::listing;
 
-/// A directory of the content tree, with the rules for its entries.
-struct RuledDirectory {
-    entries: TreeListing,
-    rules: DirectoryRules,
-}
-
-impl RuledDirectory {
-    fn open(
-        objects: &dyn ObjectStore,
-        tree: Option<Oid>,
-        mut rules: DirectoryRules,
-    ) -> RecordResult<Self> {
-        let entries = listing::read(objects, tree)?;
-        rules.load(objects, &entries)?;
-        Ok(Self { entries, rules })
+/// Returns whether the rules of a directory hide a file, or convert it into the blob `exported`.
+fn explains(
+    dir: &DirectoryWithRules,
+    objects: &dyn ObjectStore,
+    name: &[u8],
+    exported: Option<Oid>,
+) -> RecordResult<bool> {
+    let Some(exported) = exported else {
+        return Ok(dir.rules.ignores_file(name) || dir.rules.withholds_file(name));
+    };
+    let conversion = dir.rules.attributes(name).conversion;
+    let entry = dir.entries.get(name).filter(|entry| entry.id != exported);
+    if entry.is_none() || !conversion.is_needed() {
+        return Ok(false);
     }
-
-    fn find(objects: &dyn ObjectStore, root: Oid, names: &[&[u8]]) -> RecordResult<Self> {
-        let mut directory = Self::open(objects, Some(root), DirectoryRules::default())?;
-        for name in names {
-            let tree = listing::subtree(&directory.entries, name);
-            directory = Self::open(objects, tree, directory.rules.enter(name))?;
-        }
-        Ok(directory)
-    }
-
-    fn explains(
-        &self,
-        objects: &dyn ObjectStore,
-        name: &[u8],
-        exported: Option<Oid>,
-    ) -> RecordResult<bool> {
-        let Some(exported) = exported else {
-            return Ok(self.rules.ignores_file(name) || self.rules.withholds_file(name));
-        };
-        let conversion = self.rules.attributes(name).conversion;
-        let entry = self.entries.get(name).filter(|entry| entry.id != exported);
-        if entry.is_none() || !conversion.is_needed() {
-            return Ok(false);
-        }
-        let bytes = conversion.to_git(&listing::read_file(objects, entry)?);
-        Ok(id_of(ObjectKind::Blob, &bytes) == exported)
-    }
+    let bytes = conversion.to_git(&listing::read_file(objects, entry)?);
+    Ok(id_of(ObjectKind::Blob, &bytes) == exported)
 }
 
 /// Returns whether the export of `tree` hides or converts each of the files in the given way.
@@ -66,12 +40,15 @@ pub(crate) fn rules_explain(
 ) -> RecordResult<bool> {
     let mut directories = HashMap::new();
     for (path, exported) in files {
-        let mut names = Vec::from_iter(path.split(|byte| *byte == b'/'));
+        let mut names = Vec::from_iter(path.split(|byte| *byte == b'/').map(<[u8]>::to_vec));
         let name = names.pop().unwrap_or_default();
         if !directories.contains_key(&names) {
-            directories.insert(names.clone(), RuledDirectory::find(objects, tree, &names)?);
+            directories.insert(
+                names.clone(),
+                DirectoryWithRules::read(objects, tree, &names)?,
+            );
         }
-        if !directories[&names].explains(objects, name, *exported)? {
+        if !explains(&directories[&names], objects, &name, *exported)? {
             return Ok(false);
         }
     }

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use bstr::ByteSlice;
 use cellfs_base::id::Oid;
 use cellfs_model::record::RecordResult;
+use cellfs_model::record::git_tree::TreeEntry;
+use cellfs_model::record::tree_difference::walk_difference;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::backup_names::list_save_partners;
@@ -31,8 +33,8 @@ pub(super) struct FormerIgnoreFile {
 
 /// One directory of a tree, with the rules that apply in it.
 pub(super) struct DirectoryWithRules {
-    entries: TreeListing,
-    rules: DirectoryRules,
+    pub(super) entries: TreeListing,
+    pub(super) rules: DirectoryRules,
     /// The `.gitignore` of each directory from the root down to this one.
     ignore_files: Vec<Option<Oid>>,
 }
@@ -202,21 +204,13 @@ pub(super) fn diff_rule_files(
     other: Oid,
 ) -> RecordResult<HashSet<Oid>> {
     let mut blobs = HashSet::new();
-    let mut stack = vec![(tree, Some(other))];
-    while let Some((tree, other)) = stack.pop() {
-        let other = listing::read(objects, other)?;
-        for (name, entry) in listing::read(objects, Some(tree))? {
-            if other.get(&name) == Some(&entry) {
-                continue;
-            }
-            if entry.is_tree() {
-                stack.push((entry.id, listing::subtree(&other, &name)));
-            } else if name == IGNORE_FILE
+    for entry in walk_difference(objects, [Some(other), Some(tree)], |[_, own]| own.is_some()) {
+        if let [_, Some(TreeEntry { name, id, .. })] = entry?.files
+            && (name == IGNORE_FILE
                 || name == ATTRIBUTES_FILE
-                || listing::original_name(&name).as_deref() == Some(IGNORE_FILE)
-            {
-                blobs.insert(entry.id);
-            }
+                || listing::original_name(&name).as_deref() == Some(IGNORE_FILE))
+        {
+            blobs.insert(id);
         }
     }
     Ok(blobs)

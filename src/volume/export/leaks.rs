@@ -11,6 +11,7 @@ use cellfs_model::record::{RecordResult, git_commit};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::commits::{ANONYMOUS_MESSAGE, rewrite};
+use super::former_rules::DirectoryWithRules;
 use super::generated;
 use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
@@ -103,7 +104,8 @@ impl LeakedFiles {
             }));
             for files in ignored.chunk_by(|a, b| a.commit == b.commit) {
                 // A file that is exported against its commit's own rules is tracked.
-                let own = read_rules(objects, files[0].commit, &dir.path)?;
+                let root = git_commit::read(objects, &files[0].commit)?.tree;
+                let own = DirectoryWithRules::read(objects, root, &dir.path)?.rules;
                 for file in files.iter().filter(|file| !own.ignores_file(&file.name)) {
                     leaks.insert(&dir.path, file);
                 }
@@ -408,24 +410,6 @@ fn final_names(name: &[u8]) -> Option<[&[u8]; 2]> {
         .iter()
         .all(u8::is_ascii_alphanumeric)
         .then_some([plain, dotted])
-}
-
-/// Returns the rules of a directory in a commit.
-fn read_rules(
-    objects: &dyn ObjectStore,
-    commit: Oid,
-    path: &[Vec<u8>],
-) -> RecordResult<DirectoryRules> {
-    let root = git_commit::read(objects, &commit)?.tree;
-    let mut entries = listing::read(objects, Some(root))?;
-    let mut rules = DirectoryRules::default();
-    rules.load(objects, &entries)?;
-    for name in path {
-        entries = listing::read(objects, listing::subtree(&entries, name))?;
-        rules = rules.enter(name);
-        rules.load(objects, &entries)?;
-    }
-    Ok(rules)
 }
 
 #[cfg(test)]

@@ -8,13 +8,15 @@ use std::sync::Mutex;
 
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
+use cellfs_model::record::git_tree::{EXECUTABLE, FILE};
+use cellfs_model::record::tree_difference::walk_difference;
 use cellfs_model::record::{self, git_commit};
 use cellfs_storage::chunk::Sha256;
 use cellfs_storage::git::closure::peeled_commit;
 use cellfs_storage::git::objects::ObjectStore;
 
 use super::reachable::ReachableObjects;
-use super::{HistoryExport, listing, read_pointer};
+use super::{HistoryExport, read_pointer};
 use crate::VolumeResult;
 
 impl HistoryExport {
@@ -56,23 +58,18 @@ impl HistoryExport {
             Ok(commit.transpose()?.map(|commit| commit.tree))
         };
         let known = have.map(tree_of).transpose()?.flatten();
-        let mut stack = Vec::new();
+        let mut trees = HashSet::new();
+        let mut blobs = HashSet::new();
         for want in wants {
             // A partial clone asks for many blobs at once, and is not told again.
             let Some(tree) = tree_of(*want)? else { break };
-            stack.push((tree, known));
-        }
-
-        let mut visited = HashSet::new();
-        while let Some((tree, known)) = stack.pop() {
-            let known = listing::read(objects, known)?;
-            for (name, entry) in listing::read(objects, Some(tree))? {
-                if known.get(&name) == Some(&entry) || !visited.insert(entry.id) {
-                    continue;
-                }
-                if entry.is_tree() {
-                    stack.push((entry.id, listing::subtree(&known, &name)));
-                } else if entry.is_file() && read_pointer(&self.repo, &entry.id)?.is_some() {
+            let is_new = |[_, own]: [Option<Oid>; 2]| own.is_some_and(|id| trees.insert(id));
+            for entry in walk_difference(objects, [known, Some(tree)], is_new) {
+                if let [_, Some(file)] = entry?.files
+                    && matches!(file.mode, FILE | EXECUTABLE)
+                    && blobs.insert(file.id)
+                    && read_pointer(&self.repo, &file.id)?.is_some()
+                {
                     return Ok(true);
                 }
             }

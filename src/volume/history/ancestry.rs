@@ -8,6 +8,7 @@ use cellfs_base::format::MergeRules;
 use cellfs_base::id::Oid;
 use cellfs_base::stamp::Dot;
 use cellfs_model::record::RecordResult;
+use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
 use cellfs_model::record::commit::{self, RecordCommit};
 use cellfs_model::record::draft::DotResolver;
 use cellfs_model::record::removal::HistoryRemovals;
@@ -117,16 +118,18 @@ impl DotResolver for HeadAncestry {
         if let Some(point) = self.removals()?.and_then(|removals| removals.stand_in(dot)) {
             return Ok(Some(point.commit));
         }
-        let mut queue: VecDeque<Oid> = self.heads.iter().copied().collect();
-        let mut visited: HashSet<Oid> = queue.iter().copied().collect();
-        while let Some(id) = queue.pop_front() {
-            let c = commit::decode(&*self.objects, &id)?;
+        let mut walk = Ancestry::new(
+            &*self.objects,
+            self.heads.clone(),
+            AncestryOrder::BreadthFirst,
+        );
+        while let Some(c) = walk.try_next()? {
             if c.head.stamp.dot() == dot {
-                return Ok(Some(id));
+                return Ok(Some(c.id));
             }
             // If a commit has not seen the dot, neither have the commit's ancestors.
-            if c.head.has_seen(dot) {
-                queue.extend(c.frontier.iter().copied().filter(|p| visited.insert(*p)));
+            if !c.head.has_seen(dot) {
+                walk.skip_parents();
             }
         }
         Ok(None)

@@ -28,17 +28,6 @@ pub(crate) struct LeaseResolver<'a> {
     by_directory: HashMap<FileId, Option<LeaseId>>,
 }
 
-/// Returns the ids of the directory at a path.
-pub(crate) fn directory_ids(at: IntentContext<'_>, path: &VolumePath) -> RecordResult<Vec<FileId>> {
-    if path.is_root() {
-        return Ok(vec![FileId::ROOT]);
-    }
-    Ok(at
-        .lookup_path(&path.names())?
-        .map(|entry| entry.dirs)
-        .unwrap_or_default())
-}
-
 impl<'a> LeaseResolver<'a> {
     pub(crate) fn new(
         at: IntentContext<'a>,
@@ -46,7 +35,7 @@ impl<'a> LeaseResolver<'a> {
     ) -> RecordResult<Self> {
         let mut by_directory = HashMap::from([(FileId::ROOT, None)]);
         for directory in directories {
-            let ids = directory_ids(at, &directory.path)?;
+            let ids = at.directory_ids(&directory.path.names())?;
             by_directory.extend(ids.into_iter().map(|id| (id, Some(directory.lease))));
         }
         Ok(Self { at, by_directory })
@@ -93,8 +82,8 @@ pub(crate) fn compare(
     }
     let [old, new] = [old, new].map(|state| IntentContext { src, state });
     for OrderedDirectory { path, .. } in directories {
-        let before = directory_ids(old, path)?;
-        let after = directory_ids(new, path)?;
+        let before = old.directory_ids(&path.names())?;
+        let after = new.directory_ids(&path.names())?;
         if !before.iter().all(|id| after.contains(id)) {
             effects.displaced = Some(path.clone());
         }

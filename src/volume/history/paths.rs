@@ -17,7 +17,6 @@ use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordResult, RecordStore};
 
 use super::attribute_files::AttributeFileFinder;
-use super::lease_scope::directory_ids;
 use super::store::VolumeStore;
 use super::view::View;
 use crate::{Volume, VolumeResult};
@@ -344,7 +343,7 @@ impl Volume {
             src: self.source(&view),
             state: &view.state,
         };
-        Ok(directory_ids(at, path)?.first().copied())
+        Ok(at.directory_ids(&path.names())?.first().copied())
     }
 
     /// Returns where the directory is that was at `path`. If it is gone, a later one at that path takes its place.
@@ -361,12 +360,12 @@ impl Volume {
             src: self.source(&view),
             state: &view.state,
         };
-        let present = directory_ids(at, path)?;
+        let present = at.directory_ids(&path.names())?;
         if !present.contains(&id)
             && let Some(names) = names_from_root(id, |id| place_in_state(at.src, at.state, id))?
         {
             let moved = VolumePath::from_names(&names);
-            if directory_ids(at, &moved)?.contains(&id) {
+            if at.directory_ids(&moved.names())?.contains(&id) {
                 return Ok(Some(moved));
             }
         }

@@ -10,12 +10,11 @@ use cellfs_base::id::LeaseId;
 use cellfs_base::path::VolumePath;
 use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::record::model::FileKind;
 
 use crate::VolumeResult;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
-use crate::history::lease_scope::{LeaseResolver, directory_ids};
+use crate::history::lease_scope::LeaseResolver;
 use crate::history::store::VolumeStore;
 use crate::history::writer::CommitWriter;
 use crate::inodes::inode::InodeNumber;
@@ -141,19 +140,16 @@ pub(super) fn find_obstacle(
             path: path.clone(),
         }],
     )?;
-    let mut stack = vec![(path.clone(), directory_ids(at, path)?)];
-    while let Some((above, dirs)) = stack.pop() {
-        for entry in at.list(&dirs)? {
-            let path = above.join(&entry.name);
-            if entry.kind == FileKind::Dir {
-                stack.push((path, entry.dirs));
-            } else if let Some(record) = at.record(entry.id())?.filter(|_| entry.has_other_names())
-                && BTreeSet::from_iter(resolver.leases_of(&record)?).len() > 1
-            {
-                return Ok(Some(format!(
-                    "/{path} has a hard link outside the directory"
-                )));
-            }
+    let tops = at.list(&at.directory_ids(&path.names())?)?;
+    for found in at.walk(path, tops, |_| true) {
+        let (path, entry) = found?;
+        if entry.has_other_names()
+            && let Some(record) = at.record(entry.id())?
+            && BTreeSet::from_iter(resolver.leases_of(&record)?).len() > 1
+        {
+            return Ok(Some(format!(
+                "/{path} has a hard link outside the directory"
+            )));
         }
     }
     Ok(None)

@@ -21,7 +21,6 @@ use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
-use crate::history::lease_scope::directory_ids;
 use crate::history::view::HeadInfo;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
@@ -181,7 +180,7 @@ impl OrderedDirectories {
             src: self.handles.store.source(&view),
             state: &view.state,
         };
-        Ok(!directory_ids(at, path)?.is_empty())
+        Ok(!at.directory_ids(&path.names())?.is_empty())
     }
 
     /// Returns the leases of the directories at, above or below `path`.

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use cellfs_base::id::{BranchId, Oid};
 use cellfs_base::ref_name;
 use cellfs_model::record::RecordResult;
+use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
 use cellfs_model::record::change::RecordChange;
-use cellfs_model::record::commit::{self, has_seen, keep_tree};
+use cellfs_model::record::commit::{has_seen, keep_tree};
 use cellfs_model::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES, PUSHED};
 use cellfs_model::record::refs::{self, RefValue};
 use cellfs_model::record::removal::findings::UnlistedVersion;
@@ -76,10 +77,8 @@ pub(super) fn late_heads<'a>(
 ) -> RecordResult<Vec<Oid>> {
     let mut late = Vec::new();
     for head in heads.filter(|head| !has_seen(examined, head.stamp.dot())) {
-        let mut stack = vec![head.id];
-        let mut visited = BTreeSet::new();
-        while let Some(id) = stack.pop() {
-            let record = commit::decode(objs, &id)?;
+        let mut walk = Ancestry::new(objs, vec![head.id], AncestryOrder::DepthFirst);
+        while let Some(record) = walk.try_next()? {
             let dot = record.head.stamp.dot();
             let is_new = !has_seen(examined, dot);
             // A new commit that lacks parents reaches behind the cut, whatever its own dot is.
@@ -87,8 +86,8 @@ pub(super) fn late_heads<'a>(
                 late.push(head.id);
                 break;
             }
-            if is_new {
-                stack.extend(record.frontier.into_iter().filter(|id| visited.insert(*id)));
+            if !is_new {
+                walk.skip_parents();
             }
         }
     }

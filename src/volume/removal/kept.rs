@@ -9,6 +9,7 @@ use std::sync::Arc;
 use cellfs_base::id::Oid;
 use cellfs_base::ref_name::{self, BRANCHES, TAGS};
 use cellfs_base::stamp::Stamp;
+use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::commit::{self, RecordCommit, RecordHeader};
 use cellfs_model::record::commit_graph::GraphCache;
@@ -92,24 +93,18 @@ pub(super) struct RecordWalk {
 /// Walks back from `tips` to the commits for which `ends` holds.
 pub(super) fn walk_records(
     objs: &dyn ObjectStore,
-    mut tips: Vec<Oid>,
+    tips: Vec<Oid>,
     ends: impl Fn(&RecordHeader) -> bool,
 ) -> RecordResult<RecordWalk> {
     let mut inside = Vec::new();
     let mut outside = Vec::new();
-    let mut visited = HashSet::new();
-    while let Some(id) = tips.pop() {
-        if !visited.insert(id) {
-            continue;
-        }
-        let record = commit::decode(objs, &id)?;
-        let is_end = ends(&record.head);
-        let record = RecordOutline::from(record);
-        if is_end {
-            outside.push(record);
+    let mut walk = Ancestry::new(objs, tips, AncestryOrder::DepthFirst);
+    while let Some(record) = walk.try_next()? {
+        if ends(&record.head) {
+            walk.skip_parents();
+            outside.push(record.into());
         } else {
-            tips.extend(&record.frontier);
-            inside.push(record);
+            inside.push(record.into());
         }
     }
 

@@ -37,7 +37,7 @@ use self::places::{PlacedBlob, added_by};
 use super::adopt::RemovalCommit;
 use super::kept::contents_of;
 use super::rewrite::HistoryFilter;
-use super::select::{FoundContents, PurgeSearch, add_blobs_at, logs_of, path_of};
+use super::select::{FoundContents, PurgeSearch, add_blobs_at, logs_of};
 use super::unfinished::RemovalWriter;
 use super::{HistoryRemover, git_blob};
 use crate::VolumeResult;
@@ -444,7 +444,7 @@ impl HistoryRemover {
         let src = self.store.source(view);
         let mut paths = Vec::new();
         for place in view.state.name_entries(src, record)? {
-            let dir = path_of(src, &view.state, place.parent)?;
+            let dir = view.state.directory_path(src, place.parent)?;
             let ids = visible::unified_dir_ids(src, &view.state, place.parent)?;
             for entry in visible::entries_for_name(src, &view.state, &ids, &place.name)? {
                 let has_content =

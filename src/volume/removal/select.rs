@@ -20,6 +20,7 @@ use cellfs_model::record::git_tree::{self, GITLINK};
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::state::RecordState;
+use cellfs_model::record::tree_difference::walk_difference;
 use cellfs_model::record::{RecordResult, RecordStore, git_commit, trie};
 use cellfs_storage::chunk::pointer::parse_pointer;
 use cellfs_storage::git::closure::peeled_commit;
@@ -30,7 +31,6 @@ use super::purge::{content_hash, pointer_id};
 use super::{HistoryRemover, git_blob};
 use crate::VolumeResult;
 use crate::export::is_wholly_generated;
-use crate::history::paths::place_in_state;
 use crate::history::view::{HeadInfo, View};
 
 /// Where and when one piece of content was first seen.
@@ -52,24 +52,6 @@ impl FoundContents {
             known.time_ms = time_ms;
         }
     }
-}
-
-/// Returns the path of a directory.
-pub(super) fn path_of(
-    src: RecordStore<'_>,
-    state: &RecordState,
-    mut dir: FileId,
-) -> RecordResult<VolumePath> {
-    let mut names = Vec::new();
-    let mut visited = HashSet::new();
-    while visited.insert(dir)
-        && let Some((parent, name)) = place_in_state(src, state, dir)?
-    {
-        names.push(name);
-        dir = parent;
-    }
-    names.reverse();
-    Ok(VolumePath::from_names(&names))
 }
 
 /// Returns the paths at which SQLite would keep rows of the database at `path`.
@@ -136,7 +118,7 @@ impl RecordSearch<'_> {
         let mut stack = Vec::new();
         for place in places {
             if let std::collections::hash_map::Entry::Vacant(slot) = dirs.entry(place.parent) {
-                slot.insert(path_of(src, state, place.parent)?);
+                slot.insert(state.directory_path(src, place.parent)?);
             }
             stack.push((place.id, dirs[&place.parent].join(&place.name)));
         }
@@ -421,23 +403,14 @@ impl<'a> PurgeSearch<'a> {
             else {
                 continue;
             };
-            let mut stack = vec![(*tree, git_commit::read(objs, &exported)?.tree)];
-            while let Some((content, exported)) = stack.pop() {
-                if content == exported || !visited.insert((content, exported)) {
-                    continue;
-                }
-                let others = git_tree::read(objs, &exported)?.into_iter();
-                let others: HashMap<_, _> =
-                    others.map(|entry| (entry.name.clone(), entry)).collect();
-                for entry in git_tree::read(objs, &content)? {
-                    let other = others.get(&entry.name).filter(|other| other.id != entry.id);
-                    match other.filter(|other| other.is_tree() == entry.is_tree()) {
-                        Some(other) if other.is_tree() => stack.push((entry.id, other.id)),
-                        Some(other) if originals.contains(&entry.id) => {
-                            _ = forms.insert(other.id, entry.id);
-                        }
-                        _ => {}
-                    }
+            let roots = [*tree, git_commit::read(objs, &exported)?.tree].map(Some);
+            let enters = |trees: [Option<Oid>; 2]| !trees.contains(&None) && visited.insert(trees);
+            for entry in walk_difference(objs, roots, enters) {
+                if let [Some(own), Some(other)] = entry?.files
+                    && own.id != other.id
+                    && originals.contains(&own.id)
+                {
+                    forms.insert(other.id, own.id);
                 }
             }
         }

@@ -21,6 +21,7 @@ use cellfs_base::state_file::StateFormat;
 use cellfs_base::{format, ref_name};
 use cellfs_model::evidence::ContentEvidence;
 use cellfs_model::lifetime::{ContentFacts, RetentionJudge, VersionLifetime};
+use cellfs_model::record::ancestry::Ancestry;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::commit::{self, RecordCommit};
 use cellfs_model::record::model::{FileKind, Record};
@@ -241,15 +242,11 @@ impl VersionIndex {
         let known = std::mem::replace(&mut self.seen, view.seen());
         let cache = TrieCache::new(NODES_BYTES_MAX);
         let src = RecordStore::new(&*view.stage, &cache);
-        let mut queue = view.head_ids();
-        queue.extend(volume.remover.former_heads());
-        let mut visited: HashSet<Oid> = queue.iter().copied().collect();
+        let mut tips = view.head_ids();
+        tips.extend(volume.remover.former_heads());
         let mut pushes = BTreeSet::new();
-        while let Some(id) = queue.pop() {
-            let commit = commit::decode(src.objs, &id)?;
-            if commit::has_seen(&known, commit.head.stamp.dot()) {
-                continue;
-            }
+        for commit in Ancestry::beyond(src.objs, tips, &known) {
+            let commit = commit?;
             let parents = commit
                 .frontier
                 .iter()
@@ -260,7 +257,6 @@ impl VersionIndex {
             }
             self.add_file_changes(volume, src, &commit, &parents)?;
             self.add_ref_changes(src, &commit, &parents, &mut pushes)?;
-            queue.extend(commit.frontier.iter().filter(|id| visited.insert(**id)));
         }
         for (stamp, tip) in pushes {
             for sha256 in self.all_pushes.take_new_files(&volume.repo, tip)? {

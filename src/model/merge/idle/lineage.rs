@@ -180,18 +180,7 @@ impl<'a, C: SeparationContext> LineageReader<'a, C> {
 
     /// Returns the names that lead from the root to a file in the merged state.
     pub(super) fn path_of(&self, id: FileId) -> LineageResult<Vec<EntryName>> {
-        let mut names = Vec::new();
-        let mut visited = HashSet::new();
-        let mut next = id;
-        while next != FileId::ROOT {
-            let place = self.at.state.name_entry(self.at.src, next)?;
-            let place = place.filter(|_| visited.insert(next));
-            let place = place.ok_or(LineageGap::Unknown)?;
-            names.push(place.name);
-            next = place.parent;
-        }
-        names.reverse();
-        Ok(names)
+        Ok(self.at.path_of(id)?.ok_or(LineageGap::Unknown)?.names())
     }
 
     /// Returns the version that an earlier state has at a path, unless the merged state still has that version.

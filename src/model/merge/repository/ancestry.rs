@@ -5,7 +5,6 @@
 //! Threads: any.
 
 use std::cell::Cell;
-use std::collections::HashSet;
 
 use cellfs_base::id::{BranchId, FileId, Oid};
 use cellfs_base::stamp::Stamp;
@@ -13,7 +12,8 @@ use cellfs_base::stamp::Stamp;
 use super::sides::RepositorySide;
 use super::{JoinedStates, MergeBasis, REPAIR_MESSAGE, RepositoryPlanner};
 use crate::merge::join::{self, MergeHead};
-use crate::record::commit::{self, has_seen, join_seen};
+use crate::record::ancestry::{Ancestry, AncestryOrder};
+use crate::record::commit::{has_seen, join_seen};
 use crate::record::state::RecordState;
 use crate::record::{RecordResult, RecordStore, change, git_commit};
 
@@ -49,15 +49,11 @@ pub(super) fn find_basis(
 /// Returns whether `heads` have only repairs beyond the commits in `seen`.
 fn has_only_repairs(
     src: RecordStore<'_>,
-    mut heads: Vec<Oid>,
+    heads: Vec<Oid>,
     seen: &[(BranchId, u64)],
 ) -> RecordResult<bool> {
-    let mut visited = HashSet::new();
-    while let Some(id) = heads.pop() {
-        let record = commit::decode(src.objs, &id)?;
-        if has_seen(seen, record.head.stamp.dot()) {
-            continue;
-        }
+    for record in Ancestry::beyond(src.objs, heads, seen) {
+        let record = record?;
         let content = record.head.content.filter(|_| !record.lacks_parents());
         let Some(content) = content else {
             return Ok(false);
@@ -65,7 +61,6 @@ fn has_only_repairs(
         if git_commit::read(src.objs, &content)?.message != REPAIR_MESSAGE.as_bytes() {
             return Ok(false);
         }
-        heads.extend(record.frontier.iter().filter(|id| visited.insert(**id)));
     }
     Ok(true)
 }
@@ -88,23 +83,22 @@ fn common_ancestors(
     Ok(join::maximal(&common).into_iter().cloned().collect())
 }
 
-/// Adds the nearest ancestors of `pending` that `seen` covers to `common`. Returns `false` if a cut
+/// Adds the nearest ancestors of `tips` that `seen` covers to `common`. Returns `false` if a cut
 /// has removed commits on the way.
 fn add_seen_ancestors(
     src: RecordStore<'_>,
-    mut pending: Vec<Oid>,
+    tips: Vec<Oid>,
     seen: &[(BranchId, u64)],
     common: &mut Vec<MergeHead>,
 ) -> RecordResult<bool> {
     let mut is_complete = true;
-    let mut visited = HashSet::new();
-    while let Some(id) = pending.pop() {
-        let record = commit::decode(src.objs, &id)?;
+    let mut walk = Ancestry::new(src.objs, tips, AncestryOrder::DepthFirst);
+    while let Some(record) = walk.try_next()? {
         if has_seen(seen, record.head.stamp.dot()) {
             common.push(MergeHead::from(&record));
+            walk.skip_parents();
         } else {
             is_complete &= !record.lacks_parents();
-            pending.extend(record.frontier.iter().filter(|id| visited.insert(**id)));
         }
     }
     Ok(is_complete)

@@ -2,12 +2,13 @@
 //!
 //! Other authors' commits and merges may lie between those of a run. Threads: any that may block.
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::VecDeque;
 
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::stamp::Stamp;
 use cellfs_model::merge::repository::REPAIR_MESSAGE;
 use cellfs_model::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
+use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
 use cellfs_model::record::commit::{self, RecordCommit};
 use cellfs_model::record::git_commit::{self, GitCommit};
 use cellfs_volume::history::UNDO_SUBJECT;
@@ -177,39 +178,29 @@ impl AuthoredCommit {
 /// Yields the commits in descending order of their stamps, down to a cut.
 pub(super) struct AuthoredCommitWalk<'a> {
     volume: &'a Volume,
-    queue: BTreeMap<(Stamp, Oid), RecordCommit>,
-    visited: HashSet<Oid>,
+    earlier: Ancestry<'a>,
+    next: Option<RecordCommit>,
 }
 
 impl<'a> AuthoredCommitWalk<'a> {
     pub(super) fn new(volume: &'a Volume, heads: &[Oid]) -> VolumeResult<Self> {
-        let mut walk = Self {
+        let mut earlier =
+            Ancestry::new(&**volume.repo(), heads.to_vec(), AncestryOrder::LatestFirst);
+        Ok(Self {
             volume,
-            queue: BTreeMap::new(),
-            visited: HashSet::new(),
-        };
-        walk.enqueue(heads)?;
-        Ok(walk)
-    }
-
-    fn enqueue(&mut self, ids: &[Oid]) -> VolumeResult<()> {
-        for id in ids {
-            if self.visited.insert(*id) {
-                let record = commit::decode(&**self.volume.repo(), id)?;
-                self.queue.insert((record.head.stamp, *id), record);
-            }
-        }
-        Ok(())
+            next: earlier.try_next()?,
+            earlier,
+        })
     }
 
     fn peek_stamp(&self) -> Option<Stamp> {
-        self.queue.last_key_value().map(|((stamp, _), _)| *stamp)
+        self.next.as_ref().map(|record| record.head.stamp)
     }
 
     pub(super) fn next_commit(&mut self) -> VolumeResult<Option<AuthoredCommit>> {
-        while let Some((_, record)) = self.queue.pop_last() {
+        while let Some(record) = self.next.take() {
             stop_if_abandoned()?;
-            self.enqueue(&record.frontier)?;
+            self.next = self.earlier.try_next()?;
             // Nobody can tell what a commit has changed whose parents are gone.
             if !record.lacks_parents() {
                 return AuthoredCommit::read(self.volume, record).map(Some);

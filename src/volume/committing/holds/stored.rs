@@ -17,7 +17,7 @@ use cellfs_base::stamp::Stamp;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::sync::lock;
 use cellfs_model::merge::groups::FileGroup;
-use cellfs_model::record::commit;
+use cellfs_model::record::ancestry::Ancestry;
 use cellfs_model::record::model::{FileKind, Record, oid_bytes};
 use serde::{Deserialize, Serialize};
 
@@ -251,14 +251,11 @@ fn find_own_changes(
     view: &View,
 ) -> VolumeResult<Option<HashSet<FileId>>> {
     let mut changed = HashSet::new();
-    let mut visited = HashSet::new();
-    let mut stack = view.head_ids();
-    while let Some(id) = stack.pop() {
-        let record = commit::decode(&*owner.store.repo, &id)?;
-        if then.contains(&[record.head.stamp.dot()]) || !visited.insert(id) {
-            continue;
-        }
-        if visited.len() > LATER_COMMITS_MAX {
+    let seen = then.seen();
+    for (count, record) in Ancestry::beyond(&*owner.store.repo, view.head_ids(), &seen).enumerate()
+    {
+        let record = record?;
+        if count >= LATER_COMMITS_MAX {
             return Ok(None);
         }
         if record.head.node == owner.store.author.node {
@@ -269,7 +266,6 @@ fn find_own_changes(
                 Ok(())
             })?;
         }
-        stack.extend(record.frontier);
     }
     Ok(Some(changed))
 }

@@ -163,11 +163,9 @@ fn find_directory(at: IntentContext<'_>, id: FileId) -> RecordResult<Option<Visi
 fn name_whole(at: IntentContext<'_>, top: VisibleEntry) -> RecordResult<Vec<FileId>> {
     let top_id = top.id();
     let mut files = Vec::new();
-    let mut pending = vec![top];
-    while let Some(entry) = pending.pop() {
-        if entry.kind == FileKind::Dir {
-            pending.extend(at.list(&entry.dirs)?);
-        } else {
+    for found in at.walk(VolumePath::ROOT, vec![top], |_| true) {
+        let (_, entry) = found?;
+        if entry.kind != FileKind::Dir {
             files.push(name_record(&entry));
         }
         if files.len() > NAMED_FILES_MAX {

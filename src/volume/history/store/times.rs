@@ -13,6 +13,7 @@ use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
 use cellfs_model::merge::view::time_of_content;
+use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
 use cellfs_model::record::commit;
 use cellfs_model::record::git_commit::GitCommit;
 
@@ -108,24 +109,21 @@ impl VolumeStore {
         let objs = &*view.stage;
         let times = self.repo.commit_times();
         let skews_ms = lock(&self.arrivals.skews_ms).clone();
-        let mut stack = view.head_ids();
+        let mut walk = Ancestry::new(objs, view.head_ids(), AncestryOrder::DepthFirst);
         let mut stamps = HashMap::new();
         let mut found = Vec::new();
-        while let Some(id) = stack.pop() {
-            if stamps.contains_key(&id) {
-                continue;
-            }
-            let record = commit::decode(objs, &id)?;
+        while let Some(record) = walk.try_next()? {
             let stamp = record.head.stamp;
-            stamps.insert(id, stamp);
-            if !times.read(|log| log.has(stamp.dot())) {
+            stamps.insert(record.id, stamp);
+            if times.read(|log| log.has(stamp.dot())) {
+                walk.skip_parents();
+            } else {
                 let new = ArrivingCommit {
                     stamp,
                     parents: Vec::new(),
                     author_ms: commit::read_author_time(objs, &record)?,
                     skew_ms: skews_ms.get(&record.head.node).copied(),
                 };
-                stack.extend(&record.frontier);
                 found.push((new, record.frontier));
             }
         }

@@ -7,9 +7,10 @@ use cellfs_base::id::Oid;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::record::commit::{self, has_seen, join_seen};
-use cellfs_model::record::git_tree::{self, GITLINK};
+use cellfs_model::record::git_tree::GITLINK;
 use cellfs_model::record::model::Record;
 use cellfs_model::record::state::RecordState;
+use cellfs_model::record::tree_difference::{DifferingEntry, walk_difference};
 use cellfs_model::record::{RecordResult, RecordStore, conflict, git_commit, trie};
 use cellfs_storage::git::objects::ObjectStore;
 
@@ -17,7 +18,7 @@ use crate::VolumeResult;
 use crate::history::view::{HeadInfo, View};
 use crate::inodes::save_names::is_unfinished_name;
 use crate::removal::kept::{contents_of, walk_records};
-use crate::removal::select::{logs_of, path_of};
+use crate::removal::select::logs_of;
 use crate::removal::{HistoryRemover, git_blob};
 
 /// A pushed commit can repeat a directory so often that the commit has more paths than memory holds.
@@ -57,7 +58,7 @@ fn list_paths(
 ) -> RecordResult<Vec<VolumePath>> {
     let mut paths = Vec::new();
     for entry in state.name_entries(src, record)? {
-        paths.push(path_of(src, state, entry.parent)?.join(&entry.name));
+        paths.push(state.directory_path(src, entry.parent)?.join(&entry.name));
     }
     Ok(paths)
 }
@@ -71,37 +72,25 @@ pub(in crate::removal) fn compare_trees(
 ) -> RecordResult<BlobChanges> {
     let mut changes = BlobChanges::default();
     let mut repeats = HashMap::new();
-    let mut stack = vec![(VolumePath::default(), [old, Some(new)])];
-    while let Some((dir, trees)) = stack.pop() {
+    let enters = |trees| {
         let count = repeats.entry(trees).or_insert(0_u32);
         *count += 1;
-        if trees[0] == trees[1] || *count > DIRECTORY_REPEATS_MAX {
-            continue;
-        }
-        let mut rows: BTreeMap<(Vec<u8>, bool), [Option<Oid>; 2]> = BTreeMap::new();
-        for (side, tree) in trees.iter().enumerate() {
-            let entries = tree.map(|id| git_tree::read(objs, &id)).transpose()?;
-            for entry in entries.into_iter().flatten() {
-                let is_tree = entry.is_tree();
-                if entry.mode != GITLINK {
-                    rows.entry((entry.name, is_tree)).or_default()[side] = Some(entry.id);
-                }
-            }
-        }
-        for ((name, is_tree), ids) in rows.into_iter().filter(|(_, ids)| ids[0] != ids[1]) {
-            let path = EntryName::new(name).map_or_else(|_| dir.clone(), |name| dir.join(&name));
-            if is_tree {
-                stack.push((path, ids));
-                continue;
-            }
-            let [before, after] = ids.map(|id| id.filter(|id| wanted.contains(id)));
-            let left = match ids[1] {
-                Some(_) => &mut changes.replaced,
-                None => &mut changes.deleted,
-            };
-            left.extend(before.map(|id| (path.clone(), id)));
-            changes.added.extend(after.map(|id| (path, id)));
-        }
+        *count <= DIRECTORY_REPEATS_MAX
+    };
+    for entry in walk_difference(objs, [old, Some(new)], enters) {
+        let DifferingEntry { path, files, .. } = entry?;
+        let ids = files.map(|file| Some(file.filter(|file| file.mode != GITLINK)?.id));
+        let [before, after] = ids.map(|id| id.filter(|id| ids[0] != ids[1] && wanted.contains(id)));
+        let place = |id| {
+            let names = path.split(|byte| *byte == b'/').flat_map(EntryName::new);
+            (VolumePath::from_names(&Vec::from_iter(names)), id)
+        };
+        let left = match ids[1] {
+            Some(_) => &mut changes.replaced,
+            None => &mut changes.deleted,
+        };
+        left.extend(before.map(place));
+        changes.added.extend(after.map(place));
     }
     Ok(changes)
 }
