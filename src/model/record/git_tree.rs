@@ -1,10 +1,9 @@
 //! Strict parsing and canonical encoding of git trees.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use cellfs_base::id::Oid;
-use cellfs_storage::git::objects::{ObjectKind, ObjectStore, split_mode};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, split_mode, tree_order};
 
 use crate::record::model::FileKind;
 use crate::record::{RecordError, RecordResult};
@@ -106,7 +105,7 @@ pub fn edit(objs: &dyn ObjectStore, id: &Oid, edits: GitTreeEdits) -> RecordResu
 
 fn apply_edits(data: &[u8], edits: GitTreeEdits) -> Option<Vec<u8>> {
     let mut fresh: Vec<&TreeEntry> = edits.values().flatten().collect();
-    fresh.sort_by(|a, b| order(&a.name, a.is_tree(), &b.name, b.is_tree()));
+    fresh.sort_by(|a, b| tree_order(&a.name, a.is_tree(), &b.name, b.is_tree()));
     let mut fresh = fresh.into_iter().peekable();
     let mut out = Vec::with_capacity(data.len() + 64 * edits.len());
     let mut rest = data;
@@ -122,7 +121,9 @@ fn apply_edits(data: &[u8], edits: GitTreeEdits) -> Option<Vec<u8>> {
         let RawTreeEntry { mode, name, .. } = next(&mut rest)?;
         let entry = entry.get(..entry.len() - rest.len())?;
         let is_tree = mode == TREE;
-        while let Some(e) = fresh.next_if(|e| order(&e.name, e.is_tree(), name, is_tree).is_lt()) {
+        while let Some(e) =
+            fresh.next_if(|e| tree_order(&e.name, e.is_tree(), name, is_tree).is_lt())
+        {
             push(&mut out, e);
         }
         if !is_edited[place(name)] || !edits.contains_key(name) {
@@ -131,19 +132,6 @@ fn apply_edits(data: &[u8], edits: GitTreeEdits) -> Option<Vec<u8>> {
     }
     fresh.for_each(|e| push(&mut out, e));
     Some(out)
-}
-
-/// Compares names in git's order, as if directory names ended in `/`.
-fn order(a: &[u8], a_is_tree: bool, b: &[u8], b_is_tree: bool) -> Ordering {
-    let common = a.len().min(b.len());
-    let end = |name: &[u8], is_tree: bool| match name.get(common) {
-        Some(byte) => Some(*byte),
-        None => is_tree.then_some(b'/'),
-    };
-    a.get(..common)
-        .cmp(&b.get(..common))
-        .then_with(|| end(a, a_is_tree).cmp(&end(b, b_is_tree)))
-        .then_with(|| a.len().cmp(&b.len()))
 }
 
 /// Looks up `name` in a stored tree.
@@ -159,7 +147,7 @@ pub fn find(objs: &dyn ObjectStore, id: &Oid, name: &[u8]) -> RecordResult<Optio
             return Ok(Some(TreeEntry::new(entry.mode, name, entry.id)));
         }
         let as_tree = true;
-        if order(entry.name, entry.mode == TREE, name, as_tree).is_gt() {
+        if tree_order(entry.name, entry.mode == TREE, name, as_tree).is_gt() {
             break;
         }
     }
@@ -220,7 +208,7 @@ fn next<'a>(data: &mut &'a [u8]) -> Option<RawTreeEntry<'a>> {
 /// Sorts and encodes `entries`.
 #[must_use]
 pub fn encode(mut entries: Vec<TreeEntry>) -> Vec<u8> {
-    entries.sort_by(|a, b| order(&a.name, a.is_tree(), &b.name, b.is_tree()));
+    entries.sort_by(|a, b| tree_order(&a.name, a.is_tree(), &b.name, b.is_tree()));
     let mut out = Vec::with_capacity(entries.len() * 40);
     for e in &entries {
         push(&mut out, e);

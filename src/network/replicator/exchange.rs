@@ -3,9 +3,8 @@
 //! Invariant: received objects are accepted only if every head matches its signed announcement, and
 //! the head's closure is complete between the local and the received objects.
 
-use std::collections::HashSet;
-
 use cellfs_base::id::{BranchId, Oid};
+use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::commit;
 use cellfs_model::record::commit::has_seen;
@@ -188,18 +187,14 @@ pub(super) fn common_ancestors(
         return out;
     }
 
-    let mut visited: HashSet<Oid> = want.iter().copied().collect();
-    let mut todo: Vec<Oid> = want.to_vec();
-    while let Some(id) = todo.pop() {
-        let Ok(c) = commit::decode(held, &id) else {
-            continue;
-        };
+    let mut walk = Ancestry::new(held, want.to_vec(), AncestryOrder::DepthFirst);
+    while let Some(read) = walk.next() {
+        let Ok(c) = read else { continue };
         // The requester lacks a wanted commit, regardless of the commit's dot.
-        if has_seen(seen, c.head.stamp.dot()) && !want.contains(&id) {
+        if has_seen(seen, c.head.stamp.dot()) && !want.contains(&c.id) {
             let is_before_cut = removals.stand_in(c.head.stamp.dot()).is_some();
-            out.extend((!is_before_cut).then_some(id));
-        } else {
-            todo.extend(c.frontier.into_iter().filter(|p| visited.insert(*p)));
+            out.extend((!is_before_cut).then_some(c.id));
+            walk.skip_parents();
         }
     }
     out

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 
 use cellfs_base::id::Oid;
 
-use super::objects::{ObjectError, ObjectKind, split_mode};
+use super::objects::{ObjectError, ObjectKind, split_mode, tree_order};
 
 /// The commit fields needed for a history walk.
 #[derive(Debug, Clone)]
@@ -34,15 +34,12 @@ pub(super) struct TreeLink<'a> {
 impl TreeLink<'_> {
     /// Compares entries in git's order, which sorts a directory as if its name ended in a slash.
     pub(super) fn order(&self, other: &TreeLink<'_>) -> Ordering {
-        let common = self.name.len().min(other.name.len());
-        let next = |entry: &TreeLink<'_>| match entry.name.get(common) {
-            None => entry.kind.is_tree().then_some(b'/'),
-            byte => byte.copied(),
-        };
-        self.name[..common]
-            .cmp(&other.name[..common])
-            .then_with(|| next(self).cmp(&next(other)))
-            .then_with(|| self.name.len().cmp(&other.name.len()))
+        tree_order(
+            self.name,
+            self.kind.is_tree(),
+            other.name,
+            other.kind.is_tree(),
+        )
     }
 }
 

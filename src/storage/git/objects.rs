@@ -2,6 +2,7 @@
 
 mod removal;
 
+use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::{Arc, RwLock};
 
@@ -162,8 +163,7 @@ pub fn id_of(kind: ObjectKind, data: &[u8]) -> Oid {
 }
 
 /// Parses the mode of a tree entry as git does: `100664` and `0100644` both mean `100644`.
-#[must_use]
-pub fn canonical_mode(text: &[u8]) -> Option<u32> {
+fn canonical_mode(text: &[u8]) -> Option<u32> {
     let digit =
         |mode: u32, b: &u8| matches!(b, b'0'..=b'7').then(|| (mode << 3) | u32::from(b - b'0'));
     let mode = text
@@ -187,6 +187,21 @@ pub fn split_mode(entry: &[u8]) -> Option<(u32, &[u8])> {
     }
     let (mode, rest) = entry.split_at(entry.iter().position(|b| *b == b' ')?);
     Some((canonical_mode(mode)?, &rest[1..]))
+}
+
+/// Compares the names of tree entries in git's order, as if directory names ended in `/`.
+#[inline]
+#[must_use]
+pub fn tree_order(a: &[u8], a_is_tree: bool, b: &[u8], b_is_tree: bool) -> Ordering {
+    let common = a.len().min(b.len());
+    let end = |name: &[u8], is_tree: bool| match name.get(common) {
+        Some(byte) => Some(*byte),
+        None => is_tree.then_some(b'/'),
+    };
+    a.get(..common)
+        .cmp(&b.get(..common))
+        .then_with(|| end(a, a_is_tree).cmp(&end(b, b_is_tree)))
+        .then_with(|| a.len().cmp(&b.len()))
 }
 
 /// An in-memory object store, used for staging new objects and in tests. Lookups fall back to an

@@ -101,6 +101,21 @@ pub(crate) fn split_last_name(path: &[u8]) -> (&[u8], &[u8]) {
     }
 }
 
+/// Returns the ids of the directory at a path below the directory `dirs`.
+pub(crate) fn ids_below(
+    at: IntentContext<'_>,
+    mut dirs: Vec<FileId>,
+    path: &[u8],
+) -> RecordResult<Vec<FileId>> {
+    for name in components(path) {
+        dirs = match EntryName::new(name) {
+            Ok(name) => visible::dirs_at(at.src, at.state, &dirs, &name)?,
+            Err(_) => Vec::new(),
+        };
+    }
+    Ok(dirs)
+}
+
 /// A directory of a state. A directory that does not exist reads as an empty one.
 #[derive(Clone)]
 pub(crate) struct StateDirectory<'a> {
@@ -132,14 +147,7 @@ impl<'a> StateDirectory<'a> {
     }
 
     pub(crate) fn subdirectory(&self, path: &[u8]) -> RecordResult<Self> {
-        let mut dirs = self.dirs.clone();
-        for name in components(path) {
-            dirs = match EntryName::new(name) {
-                Ok(name) => visible::dirs_at(self.at.src, self.at.state, &dirs, &name)?,
-                Err(_) => Vec::new(),
-            };
-        }
-        Ok(self.with_dirs(dirs))
+        Ok(self.with_dirs(ids_below(self.at, self.dirs.clone(), path)?))
     }
 
     /// Returns the file or directory at a path.

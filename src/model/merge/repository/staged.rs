@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cellfs_storage::git::object_files::encode_loose;
-use cellfs_storage::git::objects::{GitObject, ObjectKind};
+use cellfs_storage::git::objects::{GitObject, ObjectKind, tree_order};
 
 use super::directory::{components, join_paths};
 use super::index::{GitIndex, StagedObject};
@@ -65,11 +65,7 @@ fn list_files(
 
 fn encode_tree(entries: &[RepositoryTreeEntry]) -> Vec<u8> {
     let mut sorted = Vec::from_iter(entries);
-    // git sorts a directory as if its name ended with a slash.
-    sorted.sort_by_cached_key(|entry| {
-        let end: &[u8] = if entry.is_tree() { b"/" } else { b"" };
-        [&entry.name, end].concat()
-    });
+    sorted.sort_by(|a, b| tree_order(&a.name, a.is_tree(), &b.name, b.is_tree()));
     let mut out = Vec::new();
     for entry in sorted {
         out.extend(format!("{:o} ", entry.mode).into_bytes());

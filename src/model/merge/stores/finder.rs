@@ -18,7 +18,7 @@ use super::formats::{
     StoreFormat, StoreShape, matches, matches_any,
 };
 use crate::merge::intent::IntentContext;
-use crate::merge::repository::directory::{components, join_paths, strip_directory};
+use crate::merge::repository::directory::{components, ids_below, join_paths, strip_directory};
 use crate::merge::repository::format::{name_different_hashes, names_unknown_format};
 use crate::merge::visible::{self, VisibleEntry};
 use crate::merge_drivers::attributes::{self, GitAttributesFile};
@@ -78,20 +78,6 @@ impl StorePlace {
 /// Returns the ids of the directory at a path, or none if the state lacks the directory.
 pub(crate) fn directory_ids(at: IntentContext<'_>, path: &[u8]) -> RecordResult<Vec<FileId>> {
     ids_below(at, vec![FileId::ROOT], path)
-}
-
-fn ids_below(
-    at: IntentContext<'_>,
-    mut dirs: Vec<FileId>,
-    path: &[u8],
-) -> RecordResult<Vec<FileId>> {
-    for name in components(path) {
-        dirs = match EntryName::new(name) {
-            Ok(name) => visible::dirs_at(at.src, at.state, &dirs, &name)?,
-            Err(_) => Vec::new(),
-        };
-    }
-    Ok(dirs)
 }
 
 /// What the finder knows of one directory.
