@@ -22,6 +22,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
+use cellfs_base::directory_trail::open_directory;
 use cellfs_base::id::VolumeName;
 use cellfs_base::known_folders::KnownFolders;
 use cellfs_base::path::VolumePath;
@@ -35,7 +36,7 @@ use cellfs_services::adoption::commands::{
     OutdatedOriginal, SupplyCommand, SupplyProgress,
 };
 use cellfs_services::adoption::ledger::AdoptionLedger;
-use cellfs_services::adoption::originals::{HiddenFiles, OriginalStat, open_subdirectory};
+use cellfs_services::adoption::originals::{HiddenFiles, OriginalStat};
 use rustix::fs::{CWD, Mode, OFlags};
 
 use self::deferral::SharedDeferral;
@@ -304,7 +305,7 @@ impl AdoptingFolder {
     }
 
     fn open_folder(&self, report: &CoveredReport) -> CommandResult<OwnedFd> {
-        let folder = open_subdirectory(CWD, self.dir.as_os_str().as_encoded_bytes())?;
+        let folder = open_directory(CWD, self.dir.as_os_str().as_encoded_bytes())?;
         if OriginalStat::read(&folder, b"")?.identity() == report.identity {
             let dir = quoted(&self.dir);
             return Err(CommandError::failed(format!("{dir} is no longer mounted")));

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use cellfs_base::directory_trail::open_directory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::client::ControlClient;
@@ -25,7 +26,7 @@ use cellfs_services::adoption::commands::{
 use cellfs_services::adoption::ledger::{AdoptionFact, AdoptionLedger};
 use cellfs_services::adoption::originals::{
     ADOPTION_PREFIX, OriginalStat, find_linked_rules, is_git_directory, is_operation_entry,
-    list_names, open_subdirectory,
+    list_names,
 };
 use cellfs_services::volumes::syncthing::SYNCTHING_MARKER;
 use rustix::fs::{self, FileType, Mode};
@@ -242,7 +243,7 @@ impl<'a> AdoptionRun<'a> {
             ));
         }
         let path = parent.path.join(name);
-        let source = open_subdirectory(&parent.source, name.as_bytes())?;
+        let source = open_directory(&parent.source, name.as_bytes())?;
         let present = find_entry(&parent.target, name.as_bytes())?;
         let mut is_fresh = present.is_none_or(|stat| stat.kind() != FileType::Directory);
         if is_fresh {
@@ -267,7 +268,7 @@ impl<'a> AdoptionRun<'a> {
             }
         }
 
-        let target = open_subdirectory(&parent.target, name.as_bytes())?;
+        let target = open_directory(&parent.target, name.as_bytes())?;
         // A further object changes nothing in a git repository.
         let claim = match parent.claim {
             NameClaim::Never if name.as_bytes() == b"objects" => NameClaim::IfFree,

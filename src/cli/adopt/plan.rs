@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
+use cellfs_base::directory_trail::open_directory;
 use cellfs_base::limit::LARGE_FILE_THRESHOLD;
 use cellfs_base::name::{EntryName, SNAPSHOT_DIR_NAME};
 use cellfs_base::path::VolumePath;
@@ -15,7 +16,7 @@ use cellfs_services::adoption::exceptions::{IgnoreFilePair, is_newly_released};
 use cellfs_services::adoption::ledger::{AdoptionFact, AdoptionLedger};
 use cellfs_services::adoption::originals::{
     DEPTH_MAX, EntryDigest, OriginalStat, database_name, find_linked_rules, list_names,
-    open_subdirectory, sidecar_names,
+    sidecar_names,
 };
 use rustix::fs::{FileType, StatVfs, fstatvfs, statvfs};
 
@@ -253,10 +254,10 @@ impl AdoptionPlan {
         {
             return Err(io::Error::other(RELEASED_REASON));
         }
-        let source = open_subdirectory(dir.source, name.as_bytes())?;
+        let source = open_directory(dir.source, name.as_bytes())?;
         let target = dir
             .target
-            .and_then(|target| open_subdirectory(target, name.as_bytes()).ok());
+            .and_then(|target| open_directory(target, name.as_bytes()).ok());
         let below = SurveyedDirectory {
             source: &source,
             target: target.as_ref(),

@@ -12,13 +12,12 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use cellfs_base::directory_trail::{open_directory, rename_to_free};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_services::adoption::originals::{
-    OriginalStat, UNMOUNTED_NOTE, list_names, open_subdirectory,
-};
+use cellfs_services::adoption::originals::{OriginalStat, UNMOUNTED_NOTE, list_names};
 use cellfs_services::adoption::siblings::{ORIGINALS_ENDING, UNFINISHED_ENDING, name_sibling};
-use rustix::fs::{self, Access, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags};
+use rustix::fs::{self, Access, AtFlags, CWD, FileType, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 
@@ -47,15 +46,6 @@ fn has_entry(dir: &OwnedFd, name: &[u8]) -> bool {
     OriginalStat::read(dir, name).is_ok()
 }
 
-fn rename_to_free(from: EntryAt<'_>, to: EntryAt<'_>) -> rustix::io::Result<()> {
-    match fs::renameat_with(from.dir, from.name, to.dir, to.name, RenameFlags::NOREPLACE) {
-        // NFS does not know the flag.
-        Err(Errno::INVAL) if has_entry(to.dir, to.name) => Err(Errno::EXIST),
-        Err(Errno::INVAL) => fs::renameat(from.dir, from.name, to.dir, to.name),
-        renamed => renamed,
-    }
-}
-
 impl OriginalsMover {
     /// Opens the parent of the folder `dir`, which covers the directory `covered`.
     pub(super) fn open(dir: &Path, covered: OwnedFd) -> io::Result<Self> {
@@ -70,7 +60,7 @@ impl OriginalsMover {
             let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
             let tree = open_tree(CWD, parent_path, clone).ok()?;
             let parent = fs::openat(&tree, ".", flags, Mode::empty()).ok()?;
-            let source = open_subdirectory(&parent, name).ok()?;
+            let source = open_directory(&parent, name).ok()?;
             let is_same = OriginalStat::read(&source, b"").ok()?.identity() == identity;
             is_same.then_some((source, parent))
         };
@@ -161,7 +151,7 @@ impl OriginalsMover {
     fn open_staging(&self) -> io::Result<OwnedFd> {
         let name = self.staging_name();
         match fs::mkdirat(&self.parent, &name[..], Mode::RWXU) {
-            Ok(()) => return open_subdirectory(&self.parent, &name),
+            Ok(()) => return open_directory(&self.parent, &name),
             Err(Errno::EXIST) => {}
             Err(errno) => return Err(errno.into()),
         }
@@ -172,7 +162,7 @@ impl OriginalsMover {
         let is_own = |dir: &OwnedFd| {
             OriginalStat::read(dir, b"").is_ok_and(|stat| owners.contains(&stat.0.stx_uid))
         };
-        let staging = open_subdirectory(&self.parent, &name).ok().filter(is_own);
+        let staging = open_directory(&self.parent, &name).ok().filter(is_own);
         staging.ok_or_else(|| {
             io::Error::other(format!("{} is in the way", quoted(&self.path_of(&name))))
         })
@@ -198,15 +188,14 @@ impl OriginalsMover {
 
     fn move_entry(&self, name: &EntryName, staging: &OwnedFd) -> io::Result<()> {
         let name = name.as_bytes();
-        let [from, to] = [&self.source, staging].map(|dir| EntryAt { dir, name });
-        let stat = OriginalStat::read(from.dir, name)?;
+        let stat = OriginalStat::read(&self.source, name)?;
         let is_locked = stat.kind() == FileType::Directory && stat.mode() & 0o200 == 0;
-        match rename_to_free(from, to) {
+        match rename_to_free(&self.source, name, staging, name) {
             // A directory gets a new `..`, which needs the permission to write in it.
             Err(Errno::ACCESS) if is_locked => {
-                let dir = open_subdirectory(from.dir, name)?;
+                let dir = open_directory(&self.source, name)?;
                 fs::fchmod(&dir, Mode::from_raw_mode(stat.mode() | 0o200))?;
-                let moved = rename_to_free(from, to);
+                let moved = rename_to_free(&self.source, name, staging, name);
                 fs::fchmod(&dir, Mode::from_raw_mode(stat.mode()))?;
                 Ok(moved?)
             }
@@ -229,9 +218,7 @@ impl OriginalsMover {
         fs::fsync(&self.source)?;
 
         let name = self.find_free_name();
-        let dir = &self.parent;
-        let [from, to] = [&staging_name[..], &name[..]].map(|name| EntryAt { dir, name });
-        rename_to_free(from, to)?;
+        rename_to_free(&self.parent, &staging_name, &self.parent, &name)?;
         Ok(Some(self.path_of(&name)))
     }
 }

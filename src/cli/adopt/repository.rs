@@ -3,11 +3,10 @@
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 
+use cellfs_base::directory_trail::open_directory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_services::adoption::originals::{
-    GIT_DIRECTORY, IndexedFiles, OriginalStat, open_file, open_subdirectory,
-};
+use cellfs_services::adoption::originals::{GIT_DIRECTORY, IndexedFiles, OriginalStat, open_file};
 use rustix::fs::FileType;
 
 /// A longer file is not read into memory, and is adopted like an untracked one.
@@ -58,7 +57,7 @@ fn read_below(dir: &OwnedFd, path: &[&str]) -> Option<Vec<u8>> {
     match path {
         [] => None,
         [name] => read_file(dir, &EntryName::new(*name).ok()?).ok(),
-        [first, rest @ ..] => read_below(&open_subdirectory(dir, first.as_bytes()).ok()?, rest),
+        [first, rest @ ..] => read_below(&open_directory(dir, first.as_bytes()).ok()?, rest),
     }
 }
 
@@ -82,7 +81,7 @@ pub(super) struct AdoptedWorkingTree {
 impl AdoptedWorkingTree {
     /// Reads the index of the original working tree `dir`, which is at `top`.
     pub(super) fn read(dir: &OwnedFd, top: &VolumePath) -> Option<Self> {
-        let git_dir = open_subdirectory(dir, GIT_DIRECTORY).ok()?;
+        let git_dir = open_directory(dir, GIT_DIRECTORY).ok()?;
         let index = read_file(&git_dir, &EntryName::new("index").ok()?).ok()?;
         Some(Self {
             top: top.clone(),

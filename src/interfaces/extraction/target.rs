@@ -13,13 +13,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use cellfs_base::clock;
-use cellfs_base::directory_trail::{OpenDirectoryTrail, open_directory};
+use cellfs_base::directory_trail::{OpenDirectoryTrail, open_directory, rename_to_free};
 use cellfs_base::limit::PATH_BYTES_MAX;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use rustix::fs::{
-    Advice, AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, Timespec, Timestamps, Uid,
-    XattrFlags,
+    Advice, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags,
 };
 use rustix::io::Errno;
 
@@ -175,18 +174,8 @@ impl ExtractionTarget {
 
     pub(super) fn name_file(&mut self, path: &VolumePath) -> io::Result<()> {
         let (dir, name) = self.trail.locate(&self.root, path)?;
-        let from = &self.unfinished;
-        let name = name.as_slice();
-        match rustix::fs::renameat_with(&self.root, from, dir, name, RenameFlags::NOREPLACE) {
-            // NFS and some other file systems lack the flag.
-            Err(Errno::INVAL | Errno::NOSYS) => {
-                match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
-                    Err(Errno::NOENT) => Ok(rustix::fs::renameat(&self.root, from, dir, name)?),
-                    found => Err(found.err().unwrap_or(Errno::EXIST).into()),
-                }
-            }
-            renamed => Ok(renamed?),
-        }
+        let from = self.unfinished.as_bytes();
+        Ok(rename_to_free(&self.root, from, dir, &name)?)
     }
 
     pub(super) fn discard_file(&self) {

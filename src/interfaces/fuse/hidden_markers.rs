@@ -7,17 +7,14 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use cellfs_base::path::{VolumePath, quote_for_shell};
-use cellfs_services::adoption::originals::{OriginalStat, open_subdirectory};
+use cellfs_services::adoption::originals::{OriginalStat, open_below};
 use cellfs_services::volumes::syncthing::{SYNCTHING_MARKER, list_shared_dirs};
 use cellfs_volume::Volume;
 
 use super::covered::CoveredDirectory;
 
-fn find_marker(mut dir: OwnedFd, below: &VolumePath) -> io::Result<OriginalStat> {
-    for name in below.names() {
-        dir = open_subdirectory(&dir, name.as_bytes())?;
-    }
-    OriginalStat::read(&dir, SYNCTHING_MARKER.as_bytes())
+fn find_marker(top: &OwnedFd, below: &VolumePath) -> io::Result<OriginalStat> {
+    OriginalStat::read(open_below(top, below)?, SYNCTHING_MARKER.as_bytes())
 }
 
 /// Returns the warning of `cellfs status` if the folder on `dir` hides a marker at its top, or in a directory that
@@ -27,7 +24,7 @@ pub(super) fn describe(dir: &Path, covered: &CoveredDirectory, volume: &Volume) 
     candidates.push(VolumePath::default());
     let has_marker = |below: &VolumePath| {
         let top = covered.duplicate();
-        top.and_then(|top| find_marker(top, below)).is_ok()
+        top.and_then(|top| find_marker(&top, below)).is_ok()
     };
     let below = candidates.into_iter().find(has_marker)?;
     let dir = quote_for_shell(dir);

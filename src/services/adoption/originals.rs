@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cellfs_base::directory_trail::open_directory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_storage::chunk::cut;
@@ -152,26 +153,17 @@ pub fn find_linked_rules(dir: &OwnedFd) -> Option<EntryName> {
     cellfs_volume::linked_name(target.as_bytes())
 }
 
-/// Opens the directory `name` of `dir`.
-///
-/// # Errors
-/// Fails on an I/O error, and on any other type of entry.
-pub fn open_subdirectory(dir: impl AsFd, name: &[u8]) -> io::Result<OwnedFd> {
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(openat(dir, name, flags, Mode::empty())?)
-}
-
 /// Opens the directory at `path` below `top`.
-pub(super) fn open_below(top: &OwnedFd, path: &VolumePath) -> io::Result<OwnedFd> {
+pub fn open_below(top: &OwnedFd, path: &VolumePath) -> io::Result<OwnedFd> {
     let mut dir = top.try_clone()?;
     for name in path.names() {
-        dir = open_subdirectory(&dir, name.as_bytes())?;
+        dir = open_directory(&dir, name.as_bytes())?;
     }
     Ok(dir)
 }
 
 /// Opens the directory that holds `path` below `top`, and returns it with the last name of the path.
-pub(super) fn open_parent(top: &OwnedFd, path: &VolumePath) -> io::Result<(OwnedFd, EntryName)> {
+pub fn open_parent(top: &OwnedFd, path: &VolumePath) -> io::Result<(OwnedFd, EntryName)> {
     let mut names = path.names();
     let name = names.pop().ok_or(io::ErrorKind::NotFound)?;
     Ok((open_below(top, &VolumePath::from_names(&names))?, name))
@@ -228,7 +220,7 @@ pub fn copy_ranges(from: &File, to: &File, len: u64, copied: &AtomicU64) -> io::
 /// Fails on an I/O error.
 pub fn list_names(dir: impl AsFd, path: &VolumePath) -> io::Result<Vec<EntryName>> {
     let mut names = Vec::new();
-    for entry in Dir::new(open_subdirectory(dir, b".")?)? {
+    for entry in Dir::new(open_directory(dir, b".")?)? {
         match entry?.file_name().to_bytes() {
             b"." | b".." => {}
             b"lost+found" if path.is_root() => {}
@@ -254,7 +246,7 @@ pub(super) fn visit_files(
         let path = path.join(&name);
         match OriginalStat::read(dir, name.as_bytes()) {
             Ok(stat) if stat.kind() != FileType::Directory => visit(path, Some(&stat)),
-            Ok(stat) if !stat.is_mount_point() => match open_subdirectory(dir, name.as_bytes()) {
+            Ok(stat) if !stat.is_mount_point() => match open_directory(dir, name.as_bytes()) {
                 Ok(below) => visit_files(&below, &path, visit),
                 Err(_) => visit(path, None),
             },
@@ -302,7 +294,7 @@ fn find_below(
         if stat.is_mount_point() || !facts.has(&path, AdoptionFact::Directory) {
             return Some(path);
         }
-        match open_subdirectory(dir, name.as_bytes()) {
+        match open_directory(dir, name.as_bytes()) {
             Ok(below) => find_below(&below, &path, depth + 1, facts),
             Err(_) => Some(path),
         }

@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 
 use cellfs_base::clock;
+use cellfs_base::directory_trail::open_directory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::CommandResult;
@@ -14,9 +15,7 @@ use rustix::fs::FileType;
 
 use super::AdoptionService;
 use super::commands::AddRepositoryCommand;
-use super::originals::{
-    DEPTH_MAX, OriginalStat, list_names, open_callers_directory, open_file, open_subdirectory,
-};
+use super::originals::{DEPTH_MAX, OriginalStat, list_names, open_callers_directory, open_file};
 
 /// The node holds the files in memory. The index of a million files has about 100 MiB.
 const STATE_BYTES_MAX: u64 = 256 << 20;
@@ -37,7 +36,7 @@ impl StateFiles {
         }
         match stat.kind() {
             FileType::Directory => {
-                let below = open_subdirectory(dir, name.as_bytes())?;
+                let below = open_directory(dir, name.as_bytes())?;
                 for name in list_names(&below, path)? {
                     self.read_entry(&below, &name, &path.join(&name))?;
                 }

@@ -10,7 +10,7 @@ use cellfs_control::client::ControlClient;
 use cellfs_services::adoption::commands::{AddVersionCommand, InspectedName};
 use cellfs_services::adoption::ledger::AdoptionFact;
 use cellfs_services::adoption::originals::{
-    EntryDigest, OriginalStat, SHARED_MEMORY, database_name, is_state_entry, open_subdirectory,
+    EntryDigest, OriginalStat, SHARED_MEMORY, database_name, is_state_entry, open_parent,
     sidecar_names,
 };
 use rustix::fs::{self, AtFlags, FileType, RenameFlags};
@@ -165,12 +165,8 @@ impl AdoptionRun<'_> {
 
     /// Makes the wanted name a hard link, if the folder has another name of the original, unchanged.
     fn link_to_adopted(&self, dir: &DirectoryPair, file: &OriginalFile<'_>) -> Option<()> {
-        let mut names = self.links.get(&file.stat.identity())?.names();
-        let name = names.pop()?;
-        let mut parent = self.root.try_clone().ok()?;
-        for step in names {
-            parent = open_subdirectory(&parent, step.as_bytes()).ok()?;
-        }
+        let path = self.links.get(&file.stat.identity())?;
+        let (parent, name) = open_parent(&self.root, path).ok()?;
         let describe = |stat: &OriginalStat| {
             let time = stat.0.stx_mtime;
             (stat.kind(), stat.0.stx_size, time.tv_sec, time.tv_nsec)

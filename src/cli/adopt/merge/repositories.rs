@@ -3,13 +3,14 @@
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::Ordering;
 
+use cellfs_base::directory_trail::open_directory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::client::ControlClient;
 use cellfs_services::adoption::commands::AddRepositoryCommand;
 use cellfs_services::adoption::ledger::AdoptionFact;
 use cellfs_services::adoption::originals::{
-    EntryDigest, GIT_DIRECTORY, OriginalStat, is_state_entry, open_subdirectory,
+    EntryDigest, GIT_DIRECTORY, OriginalStat, is_state_entry,
 };
 
 use super::{AdoptionRun, DirectoryPair};
@@ -26,7 +27,7 @@ impl AdoptionRun<'_> {
     ) -> EntryResult<()> {
         let is_git = |(name, _): &(EntryName, _)| name.as_bytes() == GIT_DIRECTORY;
         let git_dir = pending.directories.iter().find(|entry| is_git(entry));
-        let is_shared = open_subdirectory(&dir.target, GIT_DIRECTORY).is_ok();
+        let is_shared = open_directory(&dir.target, GIT_DIRECTORY).is_ok();
         let Some((name, _)) = git_dir.filter(|_| is_shared) else {
             return self.adopt_entries(dir, pending);
         };
@@ -89,7 +90,7 @@ impl AdoptionRun<'_> {
         }
         for (name, below) in &pending.directories {
             let path = path.join(name);
-            self.note_all_in_git(&open_subdirectory(source, name.as_bytes())?, &path, below)?;
+            self.note_all_in_git(&open_directory(source, name.as_bytes())?, &path, below)?;
             self.ledger.note(&path, AdoptionFact::Directory);
         }
         Ok(())
