@@ -13,7 +13,6 @@ use cellfs_base::stamp::{Dot, Stamp};
 use cellfs_storage::git::objects::MemoryStore;
 use serde::Serialize;
 
-use super::conflicts::path_of;
 use super::{HistoryCommit, HistoryResult, HistoryTip, VolumeHistory};
 use crate::merge::stores::finder::StoreFinder;
 use crate::merge::visible;
@@ -296,7 +295,8 @@ impl MergeReporter<'_> {
         let stamps = fresh.iter().flat_map(|f| &f.stamps).copied().collect();
         let steps = self.history.commits_by_stamp(heads, &stamps)?;
         for f in fresh {
-            let path = path_of(comparison.src, &comparison.after, f.at.0)?.join(&f.at.1);
+            let dir = comparison.after.directory_path(comparison.src, f.at.0)?;
+            let path = dir.join(&f.at.1);
             let last = f.stamps.last().map(|at| self.history.time_of(*at));
             self.merges.push(MergeLogEntry {
                 what: f.what,

@@ -134,6 +134,7 @@ mod tests {
     use cellfs_storage::git::objects::{MemoryStore, ObjectKind, id_of};
 
     use super::*;
+    use crate::record::git_tree;
 
     /// Writes a tree with one directory, whose files are listed as `NAME=CONTENT`.
     fn write_tree(objs: &MemoryStore, files: &str) -> Oid {

@@ -308,10 +308,8 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
 
     /// Returns false for a special file, and for a directory without any other file.
     fn can_be_in_git(&self, entry: &VisibleEntry) -> HistoryResult<bool> {
-        for found in self
-            .sight
-            .walk(VolumePath::ROOT, vec![entry.clone()], |_| true)
-        {
+        let tops = vec![entry.clone()];
+        for found in self.sight.walk(VolumePath::ROOT, tops, |_| true) {
             if found?.1.kind.has_bytes() {
                 return Ok(true);
             }

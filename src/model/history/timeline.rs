@@ -12,7 +12,7 @@ use crate::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
 use crate::record::ancestry::{Ancestry, AncestryOrder, WalkedCommit};
 use crate::record::draft::DotResolver;
 use crate::record::removal::HistoryRemovals;
-use crate::record::{RecordResult, commit, git_commit};
+use crate::record::{RecordResult, git_commit};
 
 impl WalkedCommit for Arc<HistoryCommit> {
     fn stamp_and_parents(&self) -> (Stamp, &[Oid]) {

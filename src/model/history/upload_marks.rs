@@ -104,10 +104,8 @@ impl VolumeHistory {
             ) else {
                 continue;
             };
-            let path = now
-                .state
-                .directory_path(src, place.parent)?
-                .join(&place.name);
+            let dir = now.state.directory_path(src, place.parent)?;
+            let path = dir.join(&place.name);
             let snapshot = self.current_snapshot(now);
             let Some(entry) = snapshot.find(&path)? else {
                 continue;

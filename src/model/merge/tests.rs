@@ -12,6 +12,7 @@ mod repositories;
 mod rule_versions;
 mod temporary;
 mod unrecorded;
+mod walks;
 mod world;
 
 use std::collections::BTreeMap;

@@ -105,7 +105,7 @@ impl<'a, C: WalkedCommit> Ancestry<'a, C> {
         let new = self.parents.drain(..).filter(|id| self.met.insert(*id));
         self.unread.extend(new);
 
-        let read = |id| (self.read)(&id);
+        let read = |id: Oid| (self.read)(&id);
         let next = match self.order {
             AncestryOrder::DepthFirst => self.unread.pop_back().map(read).transpose()?,
             AncestryOrder::BreadthFirst => self.unread.pop_front().map(read).transpose()?,

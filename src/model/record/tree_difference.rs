@@ -55,7 +55,7 @@ pub fn walk_difference<'a>(
     let mut unread = vec![(Vec::new(), roots)];
     let mut listed = Vec::<DifferingEntry>::new().into_iter();
     std::iter::from_fn(move || {
-        while listed.len() == 0 {
+        while listed.as_slice().is_empty() {
             let (dir, trees) = unread.pop()?;
             if enters(trees) {
                 match list_differing(objs, &dir, trees) {

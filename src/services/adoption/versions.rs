@@ -136,9 +136,8 @@ impl AdoptionService {
         let history = self.volumes.history(&volume);
         let snapshot = history.current_snapshot(&history_tip(&view));
         let context = context_of(&volume, &view);
-        let dirs = context
-            .directory_ids(&command.dir.names())
-            .map_err(VolumeError::from)?;
+        let names = command.dir.names();
+        let dirs = context.directory_ids(&names).map_err(VolumeError::from)?;
         for (name, answer) in command.names.iter().zip(&mut answers) {
             if has_local_entry(&volume, &dirs, name)? {
                 answer.is_ignored = true;

@@ -43,10 +43,8 @@ pub(crate) fn rules_explain(
         let mut names = Vec::from_iter(path.split(|byte| *byte == b'/').map(<[u8]>::to_vec));
         let name = names.pop().unwrap_or_default();
         if !directories.contains_key(&names) {
-            directories.insert(
-                names.clone(),
-                DirectoryWithRules::read(objects, tree, &names)?,
-            );
+            let dir = DirectoryWithRules::read(objects, tree, &names)?;
+            directories.insert(names.clone(), dir);
         }
         if !explains(&directories[&names], objects, &name, *exported)? {
             return Ok(false);

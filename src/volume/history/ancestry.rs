@@ -118,11 +118,8 @@ impl DotResolver for HeadAncestry {
         if let Some(point) = self.removals()?.and_then(|removals| removals.stand_in(dot)) {
             return Ok(Some(point.commit));
         }
-        let mut walk = Ancestry::new(
-            &*self.objects,
-            self.heads.clone(),
-            AncestryOrder::BreadthFirst,
-        );
+        let heads = self.heads.clone();
+        let mut walk = Ancestry::new(&*self.objects, heads, AncestryOrder::BreadthFirst);
         while let Some(c) = walk.try_next()? {
             if c.head.stamp.dot() == dot {
                 return Ok(Some(c.id));

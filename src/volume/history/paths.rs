@@ -363,11 +363,9 @@ impl Volume {
         let present = at.directory_ids(&path.names())?;
         if !present.contains(&id)
             && let Some(names) = names_from_root(id, |id| place_in_state(at.src, at.state, id))?
+            && at.directory_ids(&names)?.contains(&id)
         {
-            let moved = VolumePath::from_names(&names);
-            if at.directory_ids(&moved.names())?.contains(&id) {
-                return Ok(Some(moved));
-            }
+            return Ok(Some(VolumePath::from_names(&names)));
         }
         Ok((!present.is_empty()).then(|| path.clone()))
     }
