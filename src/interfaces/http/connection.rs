@@ -96,7 +96,7 @@ pub fn serve_in_process(
 }
 
 /// Returns the settings of a server, which bound the time and size of a request's head.
-pub fn server_builder() -> http1::Builder {
+fn server_builder() -> http1::Builder {
     let mut builder = http1::Builder::new();
     builder
         .timer(TokioTimer::new())

@@ -44,7 +44,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::framing::FramingFault;
 
-pub use connection::{serve_in_process, server_builder};
+pub use connection::serve_in_process;
 pub use content::{QUEUED_BUFFERS, STALL_TIMEOUT, drain_body, next_buffer, stream_range};
 pub use range::{RequestedRange, parse_conditions, parse_tags, requested_range};
 pub use reply::ResponseBody;
