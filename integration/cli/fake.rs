@@ -193,7 +193,7 @@ impl FakeNode {
         MemberEntry {
             node: "def456".to_owned(),
             name: "n2".to_owned(),
-            state: state.into(),
+            state: serde_json::from_value(state.into()).expect("a state"),
             code: (state == "pending").then(|| "AB-12".to_owned()),
             ..MemberEntry::default()
         }

@@ -1,11 +1,6 @@
 //! Declares the states that reports name by a word, such as `connected`.
-//!
-//! Invariant: a state is serialized as its word, in every format, exactly as a `String` would be. A word of a later
-//! release is kept. The attribute `untagged` of serde would keep it too, but only in JSON, and without `Display`.
 
-/// Declares a public enum with a word for each variant, and the variant `Unknown` for all other words.
-///
-/// The default is the empty unknown word. Code that decides whether all is well must list the good states.
+/// Declares a public enum whose variants are printed, and written in JSON, as their words.
 #[macro_export]
 macro_rules! state_enum {
     (
@@ -15,54 +10,23 @@ macro_rules! state_enum {
         }
     ) => {
         $(#[$meta])*
-        #[derive(Clone, Debug, PartialEq, Eq)]
+        #[derive(Clone, Debug, PartialEq, Eq, ::serde::Serialize, ::serde::Deserialize)]
         pub enum $name {
-            $($(#[$variant_meta])* $variant,)+
-            /// A state that only a later release knows. It never counts as healthy or done.
-            Unknown(String),
+            $($(#[$variant_meta])* #[serde(rename = $word)] $variant,)+
         }
 
         impl $name {
             /// Returns the word for the state.
-            pub fn as_str(&self) -> &str {
+            pub fn as_str(&self) -> &'static str {
                 match self {
                     $(Self::$variant => $word,)+
-                    Self::Unknown(word) => word,
                 }
-            }
-        }
-
-        impl From<&str> for $name {
-            fn from(word: &str) -> Self {
-                match word {
-                    $($word => Self::$variant,)+
-                    _ => Self::Unknown(word.to_owned()),
-                }
-            }
-        }
-
-        impl Default for $name {
-            fn default() -> Self {
-                Self::Unknown(String::new())
             }
         }
 
         impl ::std::fmt::Display for $name {
             fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
                 f.pad(self.as_str())
-            }
-        }
-
-        impl ::serde::Serialize for $name {
-            fn serialize<S: ::serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-                to.serialize_str(self.as_str())
-            }
-        }
-
-        impl<'de> ::serde::Deserialize<'de> for $name {
-            fn deserialize<D: ::serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                let word: String = ::serde::Deserialize::deserialize(from)?;
-                Ok(Self::from(word.as_str()))
             }
         }
     };

@@ -190,16 +190,10 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
     let dir = args.state.dir();
     let mut force = args.force;
     let members = state.call(&MembersCommand)?;
-    // A node in an unknown state may be a member, and then the cell does not end.
-    let possible_members = members.iter().filter(|node| {
-        matches!(
-            node.state,
-            MembershipState::Member | MembershipState::Unknown(_)
-        )
-    });
+    let current = members.iter().filter(|node| node.state == MembershipState::Member);
     // A node that was forgotten lists only the others as members.
     let own = state.call(&StatusCommand)?.node;
-    let is_last = possible_members.map(|member| &member.node).eq([&own]);
+    let is_last = current.map(|member| &member.node).eq([&own]);
     if is_last && !force && io::stdin().is_terminal() {
         let question = format!("Warning: {LAST_MEMBER}.\nEnd the cell?");
         require_yes(&question, "this node is still a member")?;

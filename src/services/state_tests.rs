@@ -1,4 +1,4 @@
-//! Pins the words of the states in reports. Scripts and the programs of other releases read them.
+//! Pins the words of the states in reports. Scripts read them.
 
 use std::fmt::{Debug, Display};
 
@@ -13,8 +13,6 @@ use crate::replication::reports::PeerState;
 use crate::retention::reports::{PurgeState, UnlistedVersionState};
 use crate::tokens::commands::TokenState;
 
-/// A word that no state of this release has.
-const LATER_WORD: &str = "dozing";
 
 /// Checks that each state is printed, written and read exactly as its word would be.
 fn assert_words<S>(states: &[(S, &str)])
@@ -28,9 +26,6 @@ where
         assert_eq!(serde_json::to_string(state).unwrap(), json);
         assert_eq!(serde_json::from_str::<S>(&json).unwrap(), *state);
 
-        let bytes = postcard::to_vec(word).unwrap();
-        assert_eq!(postcard::to_vec(state).unwrap(), bytes);
-        assert_eq!(postcard::from_bytes::<S>(&bytes).unwrap(), *state);
     }
 }
 
@@ -41,7 +36,6 @@ fn the_states_of_a_member_keep_their_words() {
         (MembershipState::Pending, "pending"),
         (MembershipState::Left, "left"),
         (MembershipState::Forgotten, "forgotten"),
-        (MembershipState::Unknown(LATER_WORD.to_owned()), LATER_WORD),
     ]);
 }
 
@@ -52,10 +46,6 @@ fn the_states_of_a_ticket_keep_their_words() {
         (ListedTicketState::Used, "used"),
         (ListedTicketState::Expired, "expired"),
         (ListedTicketState::Revoked, "revoked"),
-        (
-            ListedTicketState::Unknown(LATER_WORD.to_owned()),
-            LATER_WORD,
-        ),
     ]);
 }
 
@@ -66,7 +56,6 @@ fn the_states_of_a_token_keep_their_words() {
         (TokenState::Expired, "expired"),
         (TokenState::Revoked, "revoked"),
         (TokenState::Void, "void"),
-        (TokenState::Unknown(LATER_WORD.to_owned()), LATER_WORD),
     ]);
 }
 
@@ -77,7 +66,6 @@ fn the_states_of_a_mirror_keep_their_words() {
         (MirrorState::Ok, "ok"),
         (MirrorState::Incomplete, "incomplete"),
         (MirrorState::Failing, "failing"),
-        (MirrorState::Unknown(LATER_WORD.to_owned()), LATER_WORD),
     ]);
 }
 
@@ -90,7 +78,6 @@ fn the_states_of_a_node_of_the_layout_keep_their_words() {
         (LayoutNodeState::Away, "away"),
         (LayoutNodeState::Lost, "lost"),
         (LayoutNodeState::ReadOnly, "read-only"),
-        (LayoutNodeState::Unknown(LATER_WORD.to_owned()), LATER_WORD),
     ]);
 }
 
@@ -102,7 +89,6 @@ fn the_states_of_a_peer_keep_their_words() {
         (PeerState::Unreachable, "unreachable"),
         (PeerState::Left, "left"),
         (PeerState::Forgotten, "forgotten"),
-        (PeerState::Unknown(LATER_WORD.to_owned()), LATER_WORD),
     ]);
 }
 
@@ -112,10 +98,6 @@ fn the_states_of_an_unlisted_version_keep_their_words() {
         (UnlistedVersionState::Held, "held"),
         (UnlistedVersionState::Accepted, "accepted"),
         (UnlistedVersionState::Removed, "removed"),
-        (
-            UnlistedVersionState::Unknown(LATER_WORD.to_owned()),
-            LATER_WORD,
-        ),
     ]);
 }
 
@@ -128,16 +110,6 @@ fn the_states_of_a_purge_keep_their_words() {
         (PurgeState::Held, "held"),
         (PurgeState::Void, "void"),
         (PurgeState::Away, "away"),
-        (PurgeState::Unknown(LATER_WORD.to_owned()), LATER_WORD),
     ]);
 }
 
-#[test]
-fn an_unknown_state_is_neither_healthy_nor_over() {
-    let peer = PeerState::from(LATER_WORD);
-    assert!(peer.is_unknown());
-    assert!(!peer.is_up());
-    assert!(!peer.has_departed());
-    assert!(!MirrorState::from(LATER_WORD).is_working());
-    assert!(!ListedTicketState::from(LATER_WORD).has_ended());
-}

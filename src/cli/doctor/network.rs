@@ -48,7 +48,7 @@ pub(super) fn check_running_node(node: &NodeStatus) -> Vec<Finding> {
     }
 
     let (on_demand, others): (Vec<&PeerStatus>, Vec<_>) = members.into_iter().partition(|member| {
-        member.path.as_deref() == Some("on-demand") && !member.state.is_unknown()
+        member.path.as_deref() == Some("on-demand") 
     });
     for batch in others.chunks(PROBES_AT_ONCE) {
         std::thread::scope(|scope| {
@@ -149,10 +149,6 @@ fn check_member(peer: &PeerStatus, node: &NodeStatus) -> Finding {
     let message = format!("{name}: {path}{round_trip}");
     let yellow =
         |more: &str, fix: &str| Finding::yellow("member", format!("{message}; {more}"), fix);
-    if peer.state.is_unknown() {
-        let more = format!("this program does not know the state {}", peer.state);
-        return yellow(&more, "use the cellfs that the node was started with");
-    }
     let Some(addr) = parse_addr(peer) else {
         return if peer.state == PeerState::Connected {
             Finding::green("member", message)

@@ -44,7 +44,7 @@ impl AwaitedMembers {
                     parts.push(format!("{} lacks the latest changes", peer.name));
                     false
                 }
-                PeerState::Alive | PeerState::Unreachable | PeerState::Unknown(_) => {
+                PeerState::Alive | PeerState::Unreachable  => {
                     self.0.contains_key(&peer.node)
                 }
                 PeerState::Left | PeerState::Forgotten => false,
@@ -176,7 +176,7 @@ mod tests {
     fn broken_link_does_not_end_the_wait() {
         let poll = |awaited: &mut AwaitedMembers, state: &str, is_listed: bool, behind| {
             let name = "attic".to_owned();
-            let state = PeerState::from(state);
+            let state = serde_json::from_value(state.into()).unwrap();
             let status = NodeStatus {
                 peers: vec![PeerStatus {
                     name: name.clone(),
@@ -210,7 +210,6 @@ mod tests {
             "unreachable",
             "unreachable",
             "unreachable",
-            "dozing",
         ] {
             assert!(poll(awaited, state, false, 0).starts_with("waiting for attic"));
         }

@@ -175,10 +175,6 @@ fn peer_state(peer: &PeerStatus) -> PeerStateLabel {
             color: "gray",
             word: "Offline",
         },
-        PeerState::Unknown(_) => PeerStateLabel {
-            color: "gray",
-            word: "Unknown",
-        },
         _ if peer.path.is_none() => PeerStateLabel {
             color: "gray",
             word: "Not connected",

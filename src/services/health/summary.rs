@@ -193,7 +193,7 @@ fn describe_rest(
             .sending
             .iter()
             .any(|lacking| lacking.name == peer.name);
-        peer.path.is_some() && peer.lag == Some(0) && !is_silent && !peer.state.is_unknown()
+        peer.path.is_some() && peer.lag == Some(0) && !is_silent 
     };
     let (current, others): (Vec<&PeerStatus>, Vec<_>) =
         members.iter().partition(|member| is_current(member));
@@ -276,25 +276,6 @@ mod tests {
         (summary.sentence, summary.is_settled)
     }
 
-    #[test]
-    fn a_member_in_an_unknown_state_is_not_up_to_date() {
-        let status = NodeStatus {
-            peers: vec![PeerStatus {
-                state: PeerState::from("dozing"),
-                path: Some("direct".to_owned()),
-                lag: Some(0),
-                ..PeerStatus::default()
-            }],
-            ..NodeStatus::default()
-        };
-        let overview = summarize(
-            status,
-            TrafficReport::default(),
-            DepartureVerdict::Checking,
-            0,
-        );
-        assert!(!overview.summary.is_settled);
-    }
 
     #[test]
     fn a_node_that_cannot_open_a_volume_is_not_up_to_date() {

@@ -55,8 +55,10 @@ pub struct MirrorChange {
 
 cellfs_base::state_enum! {
     /// The result of a mirror's latest round.
+    #[derive(Default)]
     pub enum MirrorState {
         /// The mirror waits for its first round, or for the next push.
+        #[default]
         Waiting = "waiting",
         /// The round has succeeded.
         Ok = "ok",

@@ -67,7 +67,6 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
                         MembershipState::Member => (badge("green", if member.read_only { "Member, reads only" } else { "Member" })),
                         MembershipState::Left => (badge("gray", "Left")),
                         MembershipState::Forgotten => (badge("gray", "Removed")),
-                        MembershipState::Unknown(word) => (badge("gray", word)),
                     } }
                     td data-label="Role" { @if let Some(role) = member.role { (role) } }
                     td data-label="Address" { @if let Some(address) = &member.addr { (address) } }

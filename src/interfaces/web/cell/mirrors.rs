@@ -77,7 +77,6 @@ fn row(mirror: &MirrorStatus) -> Html {
         MirrorState::Failing => ("red", "Failing"),
         MirrorState::Incomplete => ("yellow", "Incomplete"),
         MirrorState::Waiting => ("gray", "Waiting"),
-        MirrorState::Unknown(word) => ("gray", word.as_str()),
     };
     let direction = DIRECTIONS
         .iter()

@@ -32,10 +32,12 @@ command!(InviteCommand, "invite" => String);
 
 cellfs_base::state_enum! {
     /// Whether a node belongs to the cell.
+    #[derive(Default)]
     pub enum MembershipState {
         /// The node is a member.
         Member = "member",
         /// The node waits to be admitted.
+        #[default]
         Pending = "pending",
         /// The node has left.
         Left = "left",

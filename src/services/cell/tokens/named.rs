@@ -19,9 +19,9 @@ const KEY_PREFIX: &str = "token/";
 /// The start of every secret, so that secret scanners can recognize a token.
 pub const SECRET_PREFIX: &str = "cellfs_";
 
-/// The format of a token without further terms, which every release with tokens accepts.
+/// The format of a token without further terms.
 const PLAIN_FORMAT: u8 = 1;
-/// The format of release 0.3.0, which knows neither passwords nor links that show nothing.
+/// The format of a token with terms, but without those for passwords and for links that show nothing.
 const FIRST_TERMS_FORMAT: u8 = 2;
 
 /// The hash of a token's secret.
@@ -70,7 +70,7 @@ pub struct TokenRecord {
 }
 
 /// The terms of [`FIRST_TERMS_FORMAT`]. The order of the fields is part of the format.
-#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct FirstTerms {
     present_only: bool,
     link: bool,
@@ -78,7 +78,7 @@ struct FirstTerms {
 }
 
 /// The terms that version 3 adds. The order of the fields is part of the format.
-#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct LaterTerms {
     upload_only: bool,
     password: Option<TokenHash>,
@@ -97,17 +97,10 @@ impl TokenRecord {
             upload_only: self.terms.upload_only,
             password: self.password,
         };
-        let encoded = if later != LaterTerms::default() {
-            encode_after(vec![format::TOKENS], &(self, first, later))
-        } else if first != FirstTerms::default() {
-            encode_after(vec![FIRST_TERMS_FORMAT], &(self, first))
-        } else {
-            encode_after(vec![PLAIN_FORMAT], self)
-        };
-        encoded.unwrap_or_default()
+        encode_after(vec![format::TOKENS], &(self, first, later)).unwrap_or_default()
     }
 
-    /// Decodes a record. A record of a newer release may have further restrictions, so it gives
+    /// Decodes a record. A record in an unknown format may have further restrictions, so it gives
     /// `None` and permits nothing.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
@@ -233,11 +226,11 @@ mod tests {
             password: None,
         };
         let released = [&[1][..], &[7; 32], b"\0\0\x01d\x02\0"].concat();
-        assert_eq!(record.encode(), released);
         assert_eq!(TokenRecord::decode(&released).as_ref(), Some(&record));
 
         record.terms.present_only = true;
-        assert_eq!(record.encode(), [&[2], &released[1..], &[1, 0, 0]].concat());
+        let with_terms = [&[2], &released[1..], &[1, 0, 0]].concat();
+assert_eq!(TokenRecord::decode(&with_terms).as_ref(), Some(&record));
         assert_eq!(
             TokenRecord::decode(&record.encode()).as_ref(),
             Some(&record)

@@ -186,6 +186,7 @@ pub struct LayoutPlan {
 
 cellfs_base::state_enum! {
     /// The part that a node takes in the layout.
+    #[derive(Default)]
     pub enum LayoutNodeState {
         /// Nothing keeps the node from storing its share.
         Active = "active",
@@ -194,6 +195,7 @@ cellfs_base::state_enum! {
         /// The node is under its disk reserve.
         Full = "full",
         /// The node is unreachable, but keeps its share.
+        #[default]
         Away = "away",
         /// The node has been away for so long that other nodes have taken over its share.
         Lost = "lost",

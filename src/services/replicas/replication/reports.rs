@@ -4,12 +4,14 @@ use serde::{Deserialize, Serialize};
 
 cellfs_base::state_enum! {
     /// Whether the node reaches a peer, and whether the peer is still a member.
+    #[derive(Default)]
     pub enum PeerState {
         /// The node has a connection to the peer.
         Connected = "connected",
         /// The peer has been heard of lately, but the node has no connection to it.
         Alive = "alive",
         /// The peer has not been heard of lately.
+        #[default]
         Unreachable = "unreachable",
         /// The peer has left the cell.
         Left = "left",
@@ -29,10 +31,6 @@ impl PeerState {
         matches!(self, Self::Left | Self::Forgotten)
     }
 
-    /// Returns whether only a later release knows the state.
-    pub fn is_unknown(&self) -> bool {
-        matches!(self, Self::Unknown(_))
-    }
 }
 
 /// A peer, as seen by the node.
