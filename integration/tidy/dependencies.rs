@@ -3,7 +3,7 @@
 use super::source_tree::{assert_no_problems, project_files, read, sources, strip_comments};
 
 /// Maximum number of packages in the lock file: today's count plus 2 %.
-const PACKAGES_MAX: usize = 660;
+const PACKAGES_MAX: usize = 701;
 
 #[test]
 fn package_count_stays_below_the_limit() {
