@@ -13,7 +13,7 @@ mod flush_schedule;
 pub(crate) mod groups;
 pub mod holds;
 pub mod journal_trim;
-mod latest_rules;
+pub mod latest_rules;
 pub(crate) mod level_wait;
 pub mod mapped_stores;
 pub(crate) mod mode;

@@ -288,7 +288,7 @@ pub struct Volume {
     recovery_deferred: AtomicBool,
     /// Set on a read-only member; see [`rules::read_only`].
     refuses_commits: AtomicBool,
-    /// Set by [`Self::adopt_latest_rules`].
+    /// Set by [`committing::latest_rules::adopt_latest_rules`].
     adopts_latest_rules: AtomicBool,
     /// Set while the node hands its last writes over; see [`Volume::set_sealed`].
     is_sealed: AtomicBool,

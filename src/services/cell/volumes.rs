@@ -38,6 +38,7 @@ use cellfs_base::kernel::RestartMethod;
 use cellfs_base::sync::{lock, read_lock, write_lock};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::VolumeHistory;
+use cellfs_volume::committing::latest_rules::adopt_latest_rules;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::rules::attribute_scan::AttributeScanner;
 use cellfs_volume::{Volume, VolumeResult};
@@ -316,7 +317,7 @@ impl VolumeService {
         if self.members.is_read_only {
             v.refuse_commits();
         }
-        v.adopt_latest_rules();
+        adopt_latest_rules(&v);
 
         let exe = std::env::current_exe()?;
         if let Err(e) = git_setup::configure(v.repo().path(), &exe) {

@@ -13,23 +13,21 @@ use super::worker::VolumeWorker;
 use crate::history::writer::CommitWriter;
 use crate::{Volume, VolumeResult};
 
-impl Volume {
-    /// Makes the checkpoint now, and again if the first heads that arrive have earlier rules. The worker repeats a failed attempt.
-    ///
-    /// The worker cannot begin by itself, because it runs before the volume knows whether this node may commit.
-    pub fn adopt_latest_rules(&self) {
-        self.adopts_latest_rules.store(true, Ordering::Release);
-        if self.has_earlier_rules()
-            && let Err(error) = self.run_on_worker(|worker| worker.commit_due()).flatten()
-        {
-            tracing::warn!(volume = %self.name(), %error, "cannot commit the latest merge rules; will retry");
-        }
+/// Makes the checkpoint now, and again if the first heads that arrive have earlier rules. The worker repeats a failed attempt.
+///
+/// The worker cannot begin by itself, because it runs before the volume knows whether this node may commit.
+pub fn adopt_latest_rules(volume: &Volume) {
+    volume.adopts_latest_rules.store(true, Ordering::Release);
+    if has_earlier_rules(volume)
+        && let Err(error) = volume.run_on_worker(|worker| worker.commit_due()).flatten()
+    {
+        tracing::warn!(volume = %volume.name(), %error, "cannot commit the latest merge rules; will retry");
     }
+}
 
-    fn has_earlier_rules(&self) -> bool {
-        let rules = self.view().rules();
-        rules.is_some_and(|rules| rules < MergeRules::LATEST)
-    }
+fn has_earlier_rules(volume: &Volume) -> bool {
+    let rules = volume.view().rules();
+    rules.is_some_and(|rules| rules < MergeRules::LATEST)
 }
 
 impl VolumeWorker<'_> {
@@ -37,7 +35,7 @@ impl VolumeWorker<'_> {
     pub(super) fn commit_latest_rules(&mut self) -> VolumeResult<()> {
         let volume = self.volume;
         let is_asked = volume.adopts_latest_rules.load(Ordering::Acquire);
-        if !(is_asked && self.may_commit() && volume.has_earlier_rules()) {
+        if !(is_asked && self.may_commit() && has_earlier_rules(volume)) {
             return Ok(());
         }
 

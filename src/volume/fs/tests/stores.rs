@@ -16,6 +16,7 @@ use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::*;
 use crate::ChangeRequest;
+use crate::committing::latest_rules::adopt_latest_rules;
 use crate::fs::history_tip;
 use crate::history::stores::OvertakenStore;
 
@@ -527,7 +528,7 @@ fn a_meeting_under_earlier_rules_makes_no_entry() {
     cell.meet();
     assert_eq!(cell.listed(), ["v/both"]);
     for node in [a, b] {
-        node.volume().adopt_latest_rules();
+        adopt_latest_rules(node.volume());
         assert_eq!(node.volume().view().rules(), Some(MergeRules::LATEST));
     }
     cell.meet();
@@ -547,7 +548,7 @@ fn diverged_nodes_take_the_latest_rules_alone_and_so_does_a_newcomer_before_its_
     }
     let dir = tempfile::tempdir().unwrap();
     let newcomer = volume(dir.path(), 9);
-    newcomer.adopt_latest_rules();
+    adopt_latest_rules(&newcomer);
     pull(cell.nodes[0].volume(), &newcomer);
     put(&fs(&newcomer), "new", "text");
     newcomer.flush_all().unwrap();
@@ -555,7 +556,7 @@ fn diverged_nodes_take_the_latest_rules_alone_and_so_does_a_newcomer_before_its_
 
     for node in &cell.nodes {
         let before = node.volume().view();
-        node.volume().adopt_latest_rules();
+        adopt_latest_rules(node.volume());
         let after = node.volume().view();
         assert_eq!((after.tree, after.commit), (before.tree, before.commit));
     }
