@@ -43,7 +43,7 @@ pub const RETENTION: u8 = 1;
 pub const REMOVALS: u8 = 1;
 /// What an interrupted fetch has received. Stored as the first byte of the file.
 pub const UNFINISHED: u8 = 1;
-/// Named tokens. Stored as the first byte of a setting's value. 
+/// Named tokens. Stored as the first byte of a setting's value.
 pub const TOKENS: u8 = 3;
 /// The targets of links. Stored as the first byte of a setting's value.
 pub const LINK_TARGETS: u8 = 1;

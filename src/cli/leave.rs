@@ -190,7 +190,9 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
     let dir = args.state.dir();
     let mut force = args.force;
     let members = state.call(&MembersCommand)?;
-    let current = members.iter().filter(|node| node.state == MembershipState::Member);
+    let current = members
+        .iter()
+        .filter(|node| node.state == MembershipState::Member);
     // A node that was forgotten lists only the others as members.
     let own = state.call(&StatusCommand)?.node;
     let is_last = current.map(|member| &member.node).eq([&own]);

@@ -13,7 +13,6 @@ use crate::replication::reports::PeerState;
 use crate::retention::reports::{PurgeState, UnlistedVersionState};
 use crate::tokens::commands::TokenState;
 
-
 /// Checks that each state is printed, written and read exactly as its word would be.
 fn assert_words<S>(states: &[(S, &str)])
 where
@@ -25,7 +24,6 @@ where
         let json = format!("\"{word}\"");
         assert_eq!(serde_json::to_string(state).unwrap(), json);
         assert_eq!(serde_json::from_str::<S>(&json).unwrap(), *state);
-
     }
 }
 
@@ -112,4 +110,3 @@ fn the_states_of_a_purge_keep_their_words() {
         (PurgeState::Away, "away"),
     ]);
 }
-

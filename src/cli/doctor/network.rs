@@ -47,9 +47,9 @@ pub(super) fn check_running_node(node: &NodeStatus) -> Vec<Finding> {
         findings.extend([check_udp(listen, &members), check_tcp(listen)]);
     }
 
-    let (on_demand, others): (Vec<&PeerStatus>, Vec<_>) = members.into_iter().partition(|member| {
-        member.path.as_deref() == Some("on-demand") 
-    });
+    let (on_demand, others): (Vec<&PeerStatus>, Vec<_>) = members
+        .into_iter()
+        .partition(|member| member.path.as_deref() == Some("on-demand"));
     for batch in others.chunks(PROBES_AT_ONCE) {
         std::thread::scope(|scope| {
             let checks: Vec<_> = batch

@@ -44,9 +44,7 @@ impl AwaitedMembers {
                     parts.push(format!("{} lacks the latest changes", peer.name));
                     false
                 }
-                PeerState::Alive | PeerState::Unreachable  => {
-                    self.0.contains_key(&peer.node)
-                }
+                PeerState::Alive | PeerState::Unreachable => self.0.contains_key(&peer.node),
                 PeerState::Left | PeerState::Forgotten => false,
             };
             if is_unfinished {
@@ -205,12 +203,7 @@ mod tests {
         assert!(poll(awaited, "unreachable", false, 1).starts_with("this node lacks"));
         assert_eq!(poll(awaited, "connected", true, 0), "");
         assert_eq!(poll(awaited, "connected", false, 0), "");
-        for state in [
-            "alive",
-            "unreachable",
-            "unreachable",
-            "unreachable",
-        ] {
+        for state in ["alive", "unreachable", "unreachable", "unreachable"] {
             assert!(poll(awaited, state, false, 0).starts_with("waiting for attic"));
         }
         for state in ["connected", "connected", "connected", "unreachable"] {

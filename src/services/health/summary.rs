@@ -193,7 +193,7 @@ fn describe_rest(
             .sending
             .iter()
             .any(|lacking| lacking.name == peer.name);
-        peer.path.is_some() && peer.lag == Some(0) && !is_silent 
+        peer.path.is_some() && peer.lag == Some(0) && !is_silent
     };
     let (current, others): (Vec<&PeerStatus>, Vec<_>) =
         members.iter().partition(|member| is_current(member));
@@ -275,7 +275,6 @@ mod tests {
         let summary = summarize(status, traffic.clone(), departure, 7200).summary;
         (summary.sentence, summary.is_settled)
     }
-
 
     #[test]
     fn a_node_that_cannot_open_a_volume_is_not_up_to_date() {

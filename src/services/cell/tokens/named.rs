@@ -230,7 +230,7 @@ mod tests {
 
         record.terms.present_only = true;
         let with_terms = [&[2], &released[1..], &[1, 0, 0]].concat();
-assert_eq!(TokenRecord::decode(&with_terms).as_ref(), Some(&record));
+        assert_eq!(TokenRecord::decode(&with_terms).as_ref(), Some(&record));
         assert_eq!(
             TokenRecord::decode(&record.encode()).as_ref(),
             Some(&record)

@@ -30,7 +30,6 @@ impl PeerState {
     pub fn has_departed(&self) -> bool {
         matches!(self, Self::Left | Self::Forgotten)
     }
-
 }
 
 /// A peer, as seen by the node.
