@@ -6,6 +6,8 @@
 #[cfg(feature = "program")]
 pub mod cli;
 #[cfg(feature = "program")]
+mod migrate;
+#[cfg(feature = "program")]
 pub mod node;
 
 #[cfg(feature = "gossip")]

@@ -7,11 +7,12 @@ import os
 import sys
 from pathlib import Path
 
-from stored import archive, features, files, interfaces, named, nodes, roles
+from stored import archive, features, files, full_disk, interfaces, named, nodes, roles
 
 
 def check_cells(release: str) -> None:
     os.chdir("files")
+    full_disk.check()
     files.check()
     # Earlier releases list spellings that are gone.
     is_newest = release == archive.find_newest()

@@ -29,16 +29,19 @@ pub const LFS_HEADS: u8 = 1;
 pub const COPY_STATES: u8 = 1;
 /// The catalog of objects. Stored in the magic number.
 pub const OBJECTS: u8 = 1;
-/// Pinned and unpinned paths. Stored as the first byte of the file, except in version 1.
+/// Pinned and unpinned paths. Stored as the first byte of the file.
 pub const PINS: u8 = 2;
-/// Promises made to nodes dropping a copy. Stored as the first byte of the file.
-pub const PROMISES: u8 = 4;
-/// Saved head announcements. Stored as the first byte of the file, except in version 1.
+/// Promises made to nodes dropping a copy. Stored as the first byte of the file. The number also stands for the whole
+/// state directory, and rises by two when any local file needs a conversion.
+pub const PROMISES: u8 = 6;
+/// Saved head announcements. Stored as the first byte of the file.
 pub const NOTICES: u8 = 2;
 /// The cell's settings. Stored as the first byte of the file.
 pub const SETTINGS: u8 = 1;
-/// The retention ledger and retention policies. Stored as the first byte of each.
+/// Retention policies. Stored as the first byte of a setting's value.
 pub const RETENTION: u8 = 1;
+/// The retention ledger. Stored as the first byte of the file.
+pub const RETENTION_LEDGER: u8 = 2;
 /// The notes of cuts and purges, and the files that record their local effects.
 pub const REMOVALS: u8 = 1;
 /// What an interrupted fetch has received. Stored as the first byte of the file.
@@ -78,7 +81,7 @@ pub const ORIGIN: u8 = 1;
 pub const PACKED_OVERLAYS: u8 = 1;
 /// The merges whose corrections have failed. Stored as the first byte of the file.
 pub const UNCORRECTED: u8 = 1;
-/// State files with text. Stored as the first byte of the file; version 1 is the bare text.
+/// State files with text. Stored as the first byte of the file.
 pub const STATE_TEXT: u8 = 2;
 /// The links to a second disk, and the directories there.
 pub const CONTENT_DIR: u8 = 1;
@@ -91,7 +94,7 @@ pub const RESTART_STATE: u8 = 3;
 /// export a commit. No result of a released version may ever change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MergeRules {
-    /// The rules of releases 0.1.0 and 0.2.0.
+    /// The first rules.
     #[default]
     V2,
     /// Merged content has a time of its own, and drivers tell the items of a list apart.
@@ -125,7 +128,7 @@ impl MergeRules {
 }
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 39] = [
+pub const DISK: [(&str, u8); 40] = [
     ("adopted", ADOPTED),
     ("away", COPY_STATES),
     ("backups", BACKUPS),
@@ -156,6 +159,7 @@ pub const DISK: [(&str, u8); 39] = [
     ("records", RECORDS),
     ("refs", REFS),
     ("retention", RETENTION),
+    ("retention-ledger", RETENTION_LEDGER),
     ("settings", SETTINGS),
     ("ssh-keys", SSH_KEYS),
     ("state-text", STATE_TEXT),

@@ -13,15 +13,11 @@ use serde::de::DeserializeOwned;
 use crate::encoding::encode_after;
 use crate::{crc, durable};
 
-/// Returns the postcard of the value in a file of an earlier format, or `None` for other bytes.
-type Migration = fn(&[u8]) -> Option<Vec<u8>>;
-
 /// How one kind of state file is stored.
 #[derive(Clone, Copy, Debug)]
 pub struct StateFormat {
     version: u8,
     checksum: StateChecksum,
-    migrate: Migration,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +35,7 @@ pub enum StateFileError {
     #[error("its checksum or encoding is wrong")]
     Damaged,
     /// The file is intact, but has another version.
-    #[error("it has format version {0}, which needs a later release of cellfs")]
+    #[error("it has format version {0}, which this release of cellfs does not read")]
     Version(u8),
 }
 
@@ -50,19 +46,10 @@ impl StateFormat {
         Self {
             version,
             checksum: StateChecksum::Crc32,
-            migrate: |_| None,
         }
     }
 
-    /// Also reads an earlier format. The next write converts the file.
-    #[must_use]
-    pub const fn migrating(mut self, migrate: Migration) -> Self {
-        self.migrate = migrate;
-        self
-    }
-
-    /// Selects the checksum of the membership files. They cannot change theirs: release 0.1.0 would
-    /// call them damaged, and tell the user to remove the membership.
+    /// Selects the checksum of the membership files.
     #[must_use]
     pub const fn with_blake3(mut self) -> Self {
         self.checksum = StateChecksum::Blake3;
@@ -80,7 +67,7 @@ impl StateFormat {
         }
     }
 
-    /// Decodes the output of [`Self::encode`], or a file of the earlier format.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
     /// Fails if the bytes are damaged or have an unknown version.
@@ -88,7 +75,7 @@ impl StateFormat {
         let value = match self.verify(bytes).and_then(<[u8]>::split_first) {
             Some((version, body)) if *version == self.version => decode_whole(body),
             Some((version, _)) => return Err(StateFileError::Version(*version)),
-            None => (self.migrate)(bytes).and_then(|body| decode_whole(&body)),
+            None => None,
         };
         value.ok_or(StateFileError::Damaged)
     }
@@ -145,9 +132,9 @@ impl StateFormat {
     }
 }
 
-/// Refuses trailing bytes. Earlier formats have no checksum, so a file whose version byte is damaged
-/// could otherwise pass for one of them.
-fn decode_whole<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
+/// Decodes postcard, and refuses trailing bytes.
+#[must_use]
+pub fn decode_whole<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     let (value, rest) = postcard::take_from_bytes(body).ok()?;
     rest.is_empty().then_some(value)
 }
@@ -158,9 +145,7 @@ mod tests {
 
     type Numbers = Vec<u64>;
 
-    /// Version 1 of this format has no checksum.
-    const FORMAT: StateFormat =
-        StateFormat::new(2).migrating(|bytes| Some(bytes.strip_prefix(&[1])?.to_vec()));
+    const FORMAT: StateFormat = StateFormat::new(2);
 
     #[test]
     fn every_changed_byte_and_every_truncation_is_noticed() {

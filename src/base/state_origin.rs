@@ -53,7 +53,7 @@ impl StateOrigin {
         })
     }
 
-    /// Returns whether the state directory has any note, which no release before 0.3.0 writes.
+    /// Returns whether the state directory has any note.
     #[must_use]
     pub fn exists(state_dir: &Path) -> bool {
         state_dir.join(FILE_NAME).exists()

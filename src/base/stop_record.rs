@@ -3,7 +3,7 @@
 //! A log that has lost its end looks like one that a crash has torn, and a text file has no checksum.
 //! The record shows such damage at the next start.
 //!
-//! Invariant: a record counts only until any release locks the state directory again. Threads: one.
+//! Invariant: a record counts only until a node locks the state directory again. Threads: one.
 
 use std::fs::{self, File};
 use std::io;

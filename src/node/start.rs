@@ -40,6 +40,7 @@ use super::http_port::HttpPort;
 use super::join::MembershipOrigin;
 use super::restart::InheritedState;
 use super::{NodeInner, VolumeName, restart, state_check};
+use crate::migrate;
 
 /// How long a newly joined node waits for the initial sync before reporting readiness.
 const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
@@ -94,8 +95,10 @@ fn run_inner(
     cellfs_base::memory_budget::set(options.memory_budget);
     let state = options.state.clone();
     refuse_start_in_backup(&state)?;
+    migrate::refuse_later_release(&state)?;
     let last_run = state_check::LastRun::read(&state);
     let lock = StateLock::acquire(&state)?;
+    migrate::convert_state(&state)?;
     state_check::check_at_start(&state, last_run)?;
     let mut options = options;
     let inherited = InheritedState::read(&mut options);

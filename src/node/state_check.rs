@@ -145,10 +145,11 @@ pub(super) fn record_failure(state: &Path, failure: &CommandError) {
     }
 }
 
-/// What the previous run has left for the check. It must be read before the state directory is locked.
+/// What the previous run has left for the check. It must be read before the state directory is locked or converted.
 #[derive(Debug)]
 pub(super) struct LastRun {
-    stop: Option<StopRecord>,
+    /// After a clean stop, the files that have changed since.
+    changed: Option<Vec<PathBuf>>,
     /// Whether the list of expected files is that of a clean stop.
     activity: NodeActivity,
 }
@@ -156,14 +157,15 @@ pub(super) struct LastRun {
 impl LastRun {
     pub(super) fn read(state: &Path) -> Self {
         let stop = StopRecord::read(state);
-        // An earlier release records its stop, but leaves the list as it was.
+        // If the record does not have the list, the list is older than the stop.
         let has_list = |stop: &StopRecord| stop.has(Path::new(expected::FILE_NAME));
         let activity = if stop.as_ref().is_some_and(has_list) {
             NodeActivity::Stopped
         } else {
             NodeActivity::Running
         };
-        Self { stop, activity }
+        let changed = stop.map(|stop| stop.list_changed(state));
+        Self { changed, activity }
     }
 }
 
@@ -298,17 +300,10 @@ fn check_origin(state: &Path) -> io::Result<()> {
 
 /// Answers the files that are damaged, changed or lost, and notes whether the state is a copy. Blocking.
 pub(super) fn check_at_start(state: &Path, last_run: LastRun) -> CommandResult<()> {
-    let tags = state.join("tags");
-    // An earlier release left an empty file for no tags. Only that release also left no origin.
-    if !StateOrigin::exists(state) && tags.metadata().is_ok_and(|file| file.len() == 0) {
-        fs::remove_file(tags)?;
-    }
-
-    let mut changed = Vec::new();
-    if let Some(stop) = last_run.stop {
+    if last_run.changed.is_some() {
         complete_packs(state)?;
-        changed = stop.list_changed(state);
     }
+    let changed = last_run.changed.unwrap_or_default();
     check_for_damage(state, &changed)?;
     let needed = check_for_losses(state, last_run.activity)?;
     StopRecord::remove(state)?;
@@ -379,18 +374,6 @@ mod tests {
         fs::remove_dir_all(state.join("awaited")).unwrap();
         check(state).unwrap();
         assert!(names.iter().all(|name| state.join(name).exists()));
-    }
-
-    #[test]
-    fn empty_tags_are_damage_unless_an_earlier_release_has_left_them() {
-        let dir = tempfile::tempdir().unwrap();
-        let state = dir.path();
-        fs::write(state.join("lock"), "1").unwrap();
-        for is_noted in [false, true] {
-            fs::write(state.join("tags"), "").unwrap();
-            check(state).unwrap();
-            assert_eq!(state.join("damaged").exists(), is_noted);
-        }
     }
 
     #[test]

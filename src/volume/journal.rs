@@ -18,4 +18,4 @@ mod segment;
 mod tests;
 
 pub use entry::{HeadRecord, JournalEntry, JournalPatch, ProposalRecord, ProposalTerms};
-pub use log::{Journal, JournalError, RecoveredJournal, bar_older_releases};
+pub use log::{Journal, JournalError, RecoveredJournal};

@@ -150,8 +150,6 @@ impl DeclaredFile {
         match self.format {
             StoredFormat::Text => state_text::read(path).is_err(),
             StoredFormat::Envelope => match fs::read(path) {
-                // Version 1 of `pins` has a magic number, and no checksum.
-                Ok(bytes) if bytes.starts_with(b"cellfsP1") => false,
                 Ok(bytes) => crc::verify_record(&bytes).is_none_or(<[u8]>::is_empty),
                 Err(error) => error.kind() != io::ErrorKind::NotFound,
             },

@@ -276,11 +276,11 @@ mod tests {
     fn damaged_file_fails_and_failed_writes_roll_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("locks");
-        for bad in [&b"{"[..], b"[]", b"{\"v\":2,\"next\":1,\"locks\":{}}"] {
-            std::fs::write(&path, bad).unwrap();
+        for bad in ["{", "[]", "{\"v\":2,\"next\":1,\"locks\":{}}"] {
+            state_text::write(&path, bad).unwrap();
             let said = LfsLockTable::open(&path).unwrap_err().to_string();
             assert!(said.contains("locks"), "{said}");
-            assert_eq!(std::fs::read(&path).unwrap(), bad);
+            assert_eq!(state_text::read_or_empty(&path), bad);
         }
         std::fs::remove_file(&path).unwrap();
         let mut locks = open(&dir);

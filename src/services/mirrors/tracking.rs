@@ -82,7 +82,7 @@ fn read_record(service: &MirrorService, mirror: &ConfiguredMirror) -> ServerReco
     stored
         .filter(|stored| stored.since == since)
         .unwrap_or_else(|| {
-            // Earlier releases stored only the server's commit.
+            // Without a record, the server's last commit is all that the node knows.
             let hex = positions::load(service, mirror).unwrap_or_default();
             let seen = Oid::from_hex(hex.as_bytes()).ok();
             ServerRecord {

@@ -16,7 +16,7 @@ use cellfs_base::state_file::StateFormat;
 use cellfs_model::lifetime::{AbsentMember, VersionVector};
 use serde::{Deserialize, Serialize};
 
-const FILE_FORMAT: StateFormat = StateFormat::new(format::RETENTION);
+const FILE_FORMAT: StateFormat = StateFormat::new(format::RETENTION_LEDGER);
 
 /// The ids of record commits.
 pub type HeadIds = Vec<[u8; 20]>;
@@ -25,17 +25,13 @@ pub type HeadIds = Vec<[u8; 20]>;
 struct MemberPresence {
     /// When any node last met the member. Meaningless unless the member is absent.
     met_ms: u64,
-    /// Keeps the place of a flag in the file.
-    _unused: bool,
     is_absent: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct VolumeLedger {
     member_heads: BTreeMap<NodeId, HeadIds>,
-    /// Only release 0.1.0 updates this field and the next two.
-    checked: VersionVector,
-    checked_ms: u64,
+    /// When this node still lacked certain removals. Only a converted file has such times.
     late_arrivals: BTreeMap<Dot, u64>,
     /// The time of each upload that no commit names yet, by SHA-256.
     uploads: BTreeMap<[u8; 32], u64>,
@@ -167,7 +163,7 @@ impl RetentionLedger {
         }
     }
 
-    /// Returns the times at which this node, under release 0.1.0, still lacked certain removals.
+    /// Returns the times at which this node still lacked certain removals.
     #[must_use]
     pub fn late_arrivals(&self, volume: &VolumeName) -> BTreeMap<Dot, u64> {
         let ledger = self.volumes.get(volume);

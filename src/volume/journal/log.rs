@@ -19,8 +19,6 @@ use super::segment::{self, FRAME_BYTES_MAX, MAGIC, SegmentRemainder};
 const PREALLOCATE_BYTES: usize = 256 << 10;
 /// Subdirectory for damaged segments.
 const DAMAGED_DIR: &str = "damaged";
-/// The number of the file of [`bar_older_releases`]. Entries are numbered from 1.
-const BARRIER_SEGMENT: u64 = 0;
 
 /// A failed journal operation.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -126,20 +124,6 @@ fn segment_path(dir: &Path, first: u64) -> PathBuf {
     dir.join(format!("{first:016x}.log"))
 }
 
-/// Keeps releases before 0.2.0 from opening the journal in `dir`, by a segment of a version that they do not know.
-///
-/// # Errors
-/// Fails on an I/O error.
-pub fn bar_older_releases(dir: &Path, reason: &str) -> io::Result<()> {
-    let path = segment_path(dir, BARRIER_SEGMENT);
-    if path.exists() {
-        return Ok(());
-    }
-    durable::create_dirs(dir)?;
-    let text = format!("cellfsJ2\nThis volume needs cellfs 0.2.0 or later: {reason}.\n");
-    durable::replace(&path, text.as_bytes(), 0o600)
-}
-
 /// Adds the frame of an entry to `bytes`.
 fn append_frame(mut bytes: Vec<u8>, entry: &JournalEntry) -> Result<Vec<u8>, JournalError> {
     let start = bytes.len();
@@ -198,7 +182,8 @@ fn scan_segments(dir: &Path) -> io::Result<SegmentScan> {
             let n = e.ok()?.file_name().into_string().ok()?;
             u64::from_str_radix(n.strip_suffix(".log")?, 16).ok()
         })
-        .filter(|first| *first != BARRIER_SEGMENT)
+        // Entries are numbered from 1. A file with the number 0 has only a line of text.
+        .filter(|first| *first > 0)
         .collect();
     segments.sort_unstable();
     let mut r = SegmentScan {

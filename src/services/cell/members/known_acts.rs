@@ -8,7 +8,7 @@ use cellfs_base::encoding::encode_after;
 use cellfs_network::peers::SignerStanding;
 use serde::{Deserialize, Serialize};
 
-/// The start of the note. The note of an earlier release cannot start like this.
+/// The start of the note. A note that starts otherwise lists no acts.
 const NOTE_PREFIX: &[u8] = b"\0known acts\0";
 /// The most fingerprints of each kind, so that the note stays within its limit.
 const FINGERPRINTS_MAX: usize = 3000;
@@ -45,7 +45,7 @@ impl KnownActs {
     }
 
     /// Returns the acts of a signer that count, or `None` if all of them do. An act must be known to every node that
-    /// has forgotten the signer. An earlier release lists no acts, and so voids none.
+    /// has forgotten the signer. A note without a list voids none.
     #[must_use]
     pub fn of(standing: &SignerStanding) -> Option<Self> {
         let notes = match standing {

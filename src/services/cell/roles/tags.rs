@@ -130,9 +130,9 @@ mod tests {
         t.set(Vec::new()).unwrap();
         assert_eq!(t.to_gossip(), "");
         assert_eq!(parse("a,b c,,d"), ["a", "d"]);
-        std::fs::write(&path, "\u{feff}a \r\n\r\nb").unwrap();
+        state_text::write(&path, "a \n\nb").unwrap();
         assert_eq!(NodeTags::open(path.clone()).unwrap().to_gossip(), "a,b");
-        std::fs::write(&path, "a b\n").unwrap();
+        state_text::write(&path, "a b\n").unwrap();
         assert!(NodeTags::open(path).is_err());
     }
 }

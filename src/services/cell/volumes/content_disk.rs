@@ -14,7 +14,6 @@ use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::readable::format_bytes;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_volume::VolumeResult;
-use cellfs_volume::journal;
 use cellfs_volume::large::content_dir::{self, LINK};
 use serde::{Deserialize, Serialize};
 
@@ -213,8 +212,6 @@ impl ContentDisk<'_> {
         let Some(name) = dir.file_name().filter(|_| self.link().is_symlink()) else {
             return Ok(());
         };
-        // An older release would miss the content, and commit the latest writes without their bytes.
-        journal::bar_older_releases(&dir.join("journal"), "its large files are on a second disk")?;
         let is_present = self.link().is_dir();
         if is_present {
             durable::create_dirs(&self.link().join(name))?;

@@ -9,9 +9,7 @@ use cellfs_network::replicator::HeadAnnouncement;
 
 use super::ReplicationService;
 
-/// Version 1 is the postcard alone.
-const FILE_FORMAT: StateFormat =
-    StateFormat::new(format::NOTICES).migrating(|bytes| Some(bytes.to_vec()));
+const FILE_FORMAT: StateFormat = StateFormat::new(format::NOTICES);
 
 impl ReplicationService {
     fn announcements_path(&self, name: &VolumeName) -> PathBuf {
@@ -30,25 +28,5 @@ impl ReplicationService {
         if let Err(e) = FILE_FORMAT.write_unsynced(&self.announcements_path(name), heads) {
             tracing::warn!(volume = %name, error = %e, "cannot save head announcements");
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_file_of_release_0_1_0_is_read() {
-        let bytes = [
-            &b"\x01\x04cell"[..],
-            &[9; 32],
-            b"\x03\x05",
-            &[7; 20],
-            b"\x40",
-            &[8; 64],
-        ];
-        let heads: Vec<HeadAnnouncement> = FILE_FORMAT.decode(&bytes.concat()).unwrap();
-        assert_eq!((heads.len(), heads[0].seq), (1, 5));
-        assert_eq!(FILE_FORMAT.decode(&FILE_FORMAT.encode(&heads)), Ok(heads));
     }
 }

@@ -24,8 +24,7 @@ use cellfs_volume::large::LargeFileChanges;
 
 use crate::copies::rules::claims::KeepStance;
 
-const FILE_FORMAT: StateFormat = StateFormat::new(format::PINS).migrating(convert_version_1);
-const SUBJECTS_FORMAT: StateFormat = StateFormat::new(format::PINS);
+const FILE_FORMAT: StateFormat = StateFormat::new(format::PINS);
 const SUBJECTS_EXTENSION: &str = "ids";
 /// Maximum number of rules per volume.
 const RULES_MAX: usize = 10_000;
@@ -128,7 +127,7 @@ impl PinRules {
         Ok(Self {
             by_path: FILE_FORMAT.read(path).map_err(name)?.unwrap_or_default(),
             path: path.to_owned(),
-            subjects: SUBJECTS_FORMAT.read_or_default(&path.with_extension(SUBJECTS_EXTENSION)),
+            subjects: FILE_FORMAT.read_or_default(&path.with_extension(SUBJECTS_EXTENSION)),
             voted: Vec::new(),
         })
     }
@@ -220,7 +219,7 @@ impl PinRules {
         let path = self.path.with_extension(SUBJECTS_EXTENSION);
         // A scan must go on when the disk is full.
         if subjects != self.subjects
-            && let Err(error) = SUBJECTS_FORMAT.write_unsynced(&path, &subjects)
+            && let Err(error) = FILE_FORMAT.write_unsynced(&path, &subjects)
         {
             tracing::warn!(path = %path.display(), %error, "cannot save which files have pin rules");
         }
@@ -297,19 +296,6 @@ impl PinRules {
     }
 }
 
-/// Version 1 holds `cellfsP1` and then for each rule `+` or `-`, the path and a zero byte.
-fn convert_version_1(bytes: &[u8]) -> Option<Vec<u8>> {
-    let records = bytes.strip_prefix(b"cellfsP1")?;
-    let mut rules = BTreeMap::new();
-    for record in records.split_inclusive(|byte| *byte == 0) {
-        let [sign @ (b'+' | b'-'), path @ .., 0] = record else {
-            return None;
-        };
-        rules.insert(path, *sign == b'+');
-    }
-    postcard::to_vec(&rules).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -382,31 +368,6 @@ mod tests {
             }),
             "the root is above all"
         );
-    }
-
-    #[test]
-    fn malformed_pins_file_is_an_error() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("pins");
-        for bytes in [&b"cellfsP9"[..], b"cellfsP1*a\0", b"cellfsP1+a", b"x"] {
-            std::fs::write(&path, bytes).unwrap();
-            assert!(PinRules::open(&path).is_err(), "{bytes:?}");
-        }
-    }
-
-    #[test]
-    fn version_1_is_read_and_the_next_write_converts_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = PinRules::path_in(dir.path());
-        std::fs::write(&path, b"cellfsP1").unwrap();
-        assert!(PinRules::open(&path).unwrap().is_empty());
-        std::fs::write(&path, b"cellfsP1-\0+a/\xff\0").unwrap();
-        let mut converted = PinRules::open(&path).unwrap();
-        converted.set(b"b", Some(true)).unwrap();
-        assert_eq!(std::fs::read(&path).unwrap()[0], 2);
-        let rules = [(&b""[..], false), (&b"a/\xff"[..], true), (&b"b"[..], true)];
-        let rules = BTreeMap::from(rules.map(|(path, kept)| (path.to_vec(), kept)));
-        assert_eq!(PinRules::open(&path).unwrap().by_path, rules);
     }
 
     #[test]

@@ -19,9 +19,7 @@ use tokio::sync::{Notify, watch};
 
 use super::machine::{CopyInput, CopyOutput, PromiseMachine, PromiseTable};
 
-/// Version 1 has the same postcard after its version byte, and no checksum.
-const FILE_FORMAT: StateFormat =
-    StateFormat::new(2).migrating(|bytes| Some(bytes.strip_prefix(&[1])?.to_vec()));
+const FILE_FORMAT: StateFormat = StateFormat::new(format::PROMISES);
 /// How long a successful verification of a file stays valid.
 const VERIFIED_TTL: Duration = Duration::from_secs(6 * 3600);
 /// Maximum number of cached verification results.
@@ -127,7 +125,7 @@ impl PromiseBook {
             let machine = lock(&self.machine);
             (machine.promises().clone(), self.count_changes())
         };
-        save_promises(StateFormat::new(format::PROMISES), &self.path, &promises)?;
+        save_promises(&self.path, &promises)?;
         self.saved.send_replace(changes);
         Ok(())
     }
@@ -167,11 +165,7 @@ impl PromiseGuard<'_> {
 }
 
 fn load_promises(path: &Path) -> io::Result<StoredPromises> {
-    let mut stored = FILE_FORMAT.read(path);
-    for version in 3..=format::PROMISES {
-        stored = stored.or_else(|error| StateFormat::new(version).read(path).map_err(|_| error));
-    }
-    let records: Option<Vec<PromiseRecord>> = stored.map_err(|error| {
+    let records: Option<Vec<PromiseRecord>> = FILE_FORMAT.read(path).map_err(|error| {
         let fix = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
             Some(StateFileError::Damaged) => {
                 "; remove the file while no other node drops a copy or leaves, and start again"
@@ -190,7 +184,7 @@ fn load_promises(path: &Path) -> io::Result<StoredPromises> {
     Ok(promises)
 }
 
-fn save_promises(format: StateFormat, path: &Path, promises: &StoredPromises) -> io::Result<()> {
+fn save_promises(path: &Path, promises: &StoredPromises) -> io::Result<()> {
     let mut records: Vec<PromiseRecord> = Vec::new();
     for ((volume, head), of_file) in promises {
         let head = <[u8; 20]>::try_from(head.as_slice()).map_err(io::Error::other)?;
@@ -203,7 +197,7 @@ fn save_promises(format: StateFormat, path: &Path, promises: &StoredPromises) ->
             });
         }
     }
-    format.write(path, &records)
+    FILE_FORMAT.write(path, &records)
 }
 
 #[cfg(test)]
@@ -213,34 +207,18 @@ mod tests {
 
     use super::*;
 
-    /// A file of release 0.1.0 with one promise, for attempt 300.
-    fn version_1() -> Vec<u8> {
-        [&b"\x01\x01\x04cell"[..], &[7; 20], &[9; 32], b"\xac\x02"].concat()
-    }
-
-    #[test]
-    fn version_1_is_read_and_the_next_write_converts_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = PromiseBook::path_in(dir.path());
-        assert!(load_promises(&path).unwrap().is_empty());
-        fs::write(&path, version_1()).unwrap();
-        let file: CopyKey = ("cell".parse().unwrap(), Oid::from([7_u8; 20]));
-        let promises = StoredPromises::from([(file, BTreeMap::from([(NodeId([9; 32]), 300)]))]);
-        assert_eq!(load_promises(&path).unwrap(), promises);
-        save_promises(FILE_FORMAT, &path, &promises).unwrap();
-        assert_eq!(fs::read(&path).unwrap()[0], 2);
-    }
-
     #[test]
     fn a_damaged_file_is_an_error_that_names_the_file_and_the_fix() {
         let dir = tempfile::tempdir().unwrap();
         let path = PromiseBook::path_in(dir.path());
-        fs::write(&path, version_1()).unwrap();
-        save_promises(FILE_FORMAT, &path, &load_promises(&path).unwrap()).unwrap();
+        assert!(load_promises(&path).unwrap().is_empty());
+        let file: CopyKey = ("cell".parse().unwrap(), Oid::from([7_u8; 20]));
+        let promises = StoredPromises::from([(file, BTreeMap::from([(NodeId([9; 32]), 300)]))]);
+        save_promises(&path, &promises).unwrap();
+        assert_eq!(load_promises(&path).unwrap(), promises);
         let intact = fs::read(&path).unwrap();
         for at in 0..intact.len() {
             let mut changed = intact.clone();
-            // This also turns version 2 into version 1.
             changed[at] ^= 3;
             for damaged in [&changed[..], &intact[..at]] {
                 fs::write(&path, damaged).unwrap();
