@@ -23,7 +23,7 @@ struct ImportLimit {
     allowed: &'static [&'static str],
 }
 
-const TOP_LEVEL_MODULES_MAX: usize = 12;
+const TOP_LEVEL_MODULES_MAX: usize = 13;
 
 const ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
@@ -140,7 +140,8 @@ const fn limit(module: &'static str, allowed: &'static [&'static str]) -> Import
 
 const LIMITS: &[ImportLimit] = &[
     limit("storage::chunk", &[]),
-    limit("model::merge_drivers", &[]),
+    limit("model::merge_drivers", &["model::frozen"]),
+    limit("model::frozen", &["model"]),
     limit("model::record", &["storage::git::objects", "model"]),
     limit(
         "model::merge",
@@ -233,6 +234,10 @@ impl ModuleOrder {
         let module = module_path(&file.path);
         if !is_within(&module, self.parent) || module == self.parent || file.production().is_empty()
         {
+            return;
+        }
+        // The earlier forms of several modules have no place among them.
+        if is_within(&module, "model::frozen") {
             return;
         }
         let Some(own_place) = self.place_of(&module) else {

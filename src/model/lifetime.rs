@@ -49,7 +49,7 @@ pub enum KeepReason {
     InUse,
     /// The content of the file's current version is still missing on this node.
     SuccessorMissing,
-    /// No commit names the content. The first release stored content by id without a record.
+    /// No commit names the content. It may be an object that the catalog lacks.
     UnknownOrigin,
     /// An absent member may still show the content, and can copy or rename the file.
     AbsentMember(NodeId),

@@ -4,21 +4,19 @@
 //!
 //! Invariant: the result depends only on the input bytes. Drivers never panic and never read a
 //! clock, a setting or a file. A result contains the changes of both sides; without a result the
-//! versions are kept separately. Nodes of all releases must derive the same tree, so no result of a
+//! versions are kept separately. A past state is merged again when it is read, so no result of a
 //! released version of the [`MergeRules`] may ever change. A merge of TOML starts a thread, for its stack,
 //! and heavy merges share one, for their memory.
 
-mod alignment;
 pub mod attributes;
 mod diff_bounds;
-mod entries;
+pub(crate) mod entries;
 mod heavy;
 #[cfg(test)]
 mod item_tests;
 mod items;
-mod json;
 mod json_source;
-mod lines;
+pub(crate) mod lines;
 #[cfg(test)]
 mod meaning_tests;
 mod parsed;
@@ -29,15 +27,17 @@ mod size_tests;
 mod structured;
 #[cfg(test)]
 mod tests;
-mod toml;
-mod value;
-mod yaml;
+pub(crate) mod toml;
+pub(crate) mod value;
+pub(crate) mod yaml;
 mod yaml_aliases;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bstr::ByteSlice;
 use cellfs_base::format::MergeRules;
+
+use crate::frozen::merge_v2;
 
 /// Larger files are not merged.
 pub const BYTES_MAX: usize = 1 << 20;
@@ -178,7 +178,7 @@ impl MergeDriver {
         // deterministic conflict.
         let merge = || {
             catch_unwind(AssertUnwindSafe(|| match rules {
-                MergeRules::V2 => self.merge_v2(a, base, b),
+                MergeRules::V2 => merge_v2::merge(self, a, base, b),
                 MergeRules::V3 | MergeRules::V4 => self.merge_saved_forms(rules, [a, base, b]),
             }))
             .ok()
@@ -200,24 +200,6 @@ impl MergeDriver {
                 Err(_) => merge(),
             }
         })
-    }
-
-    fn merge_v2(&self, a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
-        let merge_lines = || lines::merge(MergeRules::V2, [a, base, b]);
-        match self {
-            Self::Text | Self::CheckedText(_) => merge_lines(),
-            Self::Union => lines::union(MergeRules::V2, [a, base, b]),
-            Self::Json => merge_lines()
-                .filter(|m| json::is_valid(m))
-                .or_else(|| json::merge(a, base, b)),
-            Self::Toml => merge_lines()
-                .filter(|m| toml::is_valid(m))
-                .or_else(|| entries::merge::<toml::TomlFormat>(a, base, b)),
-            Self::Yaml => merge_lines()
-                .filter(|m| yaml::is_valid(m))
-                .or_else(|| entries::merge::<yaml::YamlFormat>(a, base, b)),
-            Self::Lww | Self::Binary | Self::Unknown(_) => None,
-        }
     }
 
     /// Merges under version 3 or later, which merge the form of a text apart from its lines.

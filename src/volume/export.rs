@@ -223,8 +223,8 @@ impl HistoryExport {
         view: &View,
         content: Oid,
     ) -> VolumeResult<Option<String>> {
-        // During a rolling upgrade, this node's earlier release served content commits as they
-        // are. Clones that have such a commit must still fast-forward.
+        // Before its upgrade, this node may have served a content commit as it
+        // is. Clones that have such a commit must still fast-forward.
         if let Some(served) = self.store.shown_commit(view)?
             && self
                 .known(served)?

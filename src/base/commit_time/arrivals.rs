@@ -43,7 +43,7 @@ pub struct ArrivingCommit {
 enum TimeClaim {
     /// The stamp is a reading of the author's clock.
     Stamp,
-    /// The stamp only exceeds an earlier stamp. Older releases say no more than that.
+    /// The stamp only exceeds an earlier stamp. The commit says no more than that.
     Borrowed,
     /// The author's clock showed this time.
     Stated(u64),

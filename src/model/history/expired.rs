@@ -34,7 +34,7 @@ fn all_snapshots<'a>(
 impl VolumeHistory {
     pub(super) fn local_history(&self) -> LocalHistory {
         let mut local = LocalHistory::load(self.repo.path());
-        // An older release may have pruned since.
+        // The list may be from before a prune.
         let is_stored = |id: &Oid| !matches!(self.repo.has(id), Ok(false));
         local.tips.retain(is_stored);
         local.oldest = local.oldest.filter(is_stored);

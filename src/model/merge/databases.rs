@@ -283,7 +283,7 @@ impl<'a, C: SeparationContext> PairingPlan<'a, C> {
             return Ok(Some(databases[at].name.clone()));
         }
 
-        // Older releases, uploads and recoveries commit a sidecar alone. The state of the sidecar's commit then shows
+        // A commit, as of an upload or a recovery, can have a sidecar alone. The state of the sidecar's commit then shows
         // the matching database.
         let Some(commit) = self.context.find_commit(version.stamp.dot())? else {
             return Ok(None);

@@ -286,7 +286,7 @@ impl<'a, C: SeparationContext> YieldPlan<'a, C> {
         let is_earlier = version.version.stamp < rival.version.stamp;
         Ok(match if_known(self.judge_against(rival, version))? {
             Some(None) => true,
-            // An older node lets every idle rival yield to a new form, so a new form yields to work alone.
+            // In stored corrections, every idle rival may have yielded to a new form, so a new form yields to work alone.
             _ if idle.has_new_form => false,
             Some(Some(other)) if other.has_new_form => true,
             Some(Some(other)) => other.has_base && is_earlier,

@@ -15,6 +15,7 @@ use cellfs_base::stamp::{Dot, Hlc, Stamp};
 use cellfs_storage::git::objects::ObjectStore;
 use serde::{Deserialize, Serialize};
 
+use crate::frozen;
 use crate::record::change::RecordChange;
 use crate::record::git_commit;
 use crate::record::git_commit::{GitCommit, identity};
@@ -31,8 +32,8 @@ pub const DOT_HEADER: &str = "cellfs-dot";
 /// Header listing the ids of created and moved files.
 pub const IDS_HEADER: &str = "cellfs-ids";
 
-/// Header of commits that git clients see only in their exported form. Commits of earlier releases
-/// lack it, and clones may have those as they are. The value is the version of the export's rules.
+/// Header of commits that git clients see only in their exported form. Clones may have a commit
+/// without this header as it is. The value is the version of the export's rules.
 pub const EXPORT_HEADER: &str = "cellfs-export";
 
 const MERGE_MESSAGE: &[u8] = b"Merge\n";
@@ -102,7 +103,7 @@ pub fn write_content_commit(
     }
 
     let dot = format!("{} {}", new.dot.branch, new.dot.seq);
-    let export_rules = if new.rules >= MergeRules::V4 { 3 } else { 2 };
+    let export_rules = frozen::export::choose_rules(new.rules);
     let mut extra = vec![
         (DOT_HEADER.into(), dot.into_bytes()),
         (EXPORT_HEADER.into(), export_rules.to_string().into()),

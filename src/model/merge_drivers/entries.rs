@@ -9,7 +9,7 @@ use super::value::{self, StructuredValue, changed_side, merge_keyed};
 
 /// A text format made of keyed entries. Invariant: concatenating a document's parts reproduces the
 /// text.
-pub(super) trait KeyedFormat {
+pub(crate) trait KeyedFormat {
     /// Splits the text into entries. Returns `None` for an unsupported layout.
     fn split_entries(text: &str) -> Option<KeyedDocument>;
     /// Parses the text. Returns `None` for invalid text.
@@ -18,23 +18,23 @@ pub(super) trait KeyedFormat {
 
 /// A text split into entries.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct KeyedDocument {
-    pub(super) entries: Vec<DocumentEntry>,
+pub(crate) struct KeyedDocument {
+    pub(crate) entries: Vec<DocumentEntry>,
     /// Text after the last entry.
-    pub(super) tail: String,
+    pub(crate) tail: String,
 }
 
 /// The source lines belonging to a key.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct DocumentEntry {
+pub(crate) struct DocumentEntry {
     /// Identifies the entry among siblings.
-    pub(super) key: String,
+    pub(crate) key: String,
     /// Preceding comments and blank lines.
-    pub(super) above: String,
+    pub(crate) above: String,
     /// The entry's lines, excluding nested entries.
-    pub(super) own: String,
+    pub(crate) own: String,
     /// Nested entries, or `None` for a leaf.
-    pub(super) inner: Option<Vec<Self>>,
+    pub(crate) inner: Option<Vec<Self>>,
 }
 
 impl DocumentEntry {
@@ -58,7 +58,7 @@ fn end_line(out: &mut String) {
 
 /// Performs a three-way merge by entries, under version 2 of the merge rules. Returns `None` on
 /// conflict.
-pub(super) fn merge<F: KeyedFormat>(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn merge<F: KeyedFormat>(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     let [a, base, b] = [a, base, b].map(std::str::from_utf8);
     let a = a.ok()?;
     let base = base.ok()?;
@@ -115,7 +115,7 @@ fn merge_entry(
 
 /// Merges the earlier side, the base and the later side. Parts that both sides have changed merge by
 /// line, so the caller must check the value of the result.
-pub(super) fn merge_documents([a, base, b]: [Option<KeyedDocument>; 3]) -> Option<String> {
+pub(crate) fn merge_documents([a, base, b]: [Option<KeyedDocument>; 3]) -> Option<String> {
     let [a, base, b] = [a?, base?, b?];
     let mut out = String::new();
     let lists = [&base, &a, &b].map(|document| document.entries.as_slice());
@@ -157,26 +157,26 @@ fn merge_entry_by_lines(
 }
 
 /// The lines of a text, including line terminators.
-pub(super) struct SourceLines<'a>(Vec<&'a str>);
+pub(crate) struct SourceLines<'a>(Vec<&'a str>);
 
 impl<'a> SourceLines<'a> {
-    pub(super) fn new(text: &'a str) -> Self {
+    pub(crate) fn new(text: &'a str) -> Self {
         Self(text.split_inclusive('\n').collect())
     }
 
     /// Returns line `n`, counted from 0.
-    pub(super) fn get(&self, n: usize) -> &'a str {
+    pub(crate) fn get(&self, n: usize) -> &'a str {
         self.0.get(n).copied().unwrap_or_default()
     }
 
     /// Concatenates the lines in `from..to`.
-    pub(super) fn between(&self, from: usize, to: usize) -> String {
+    pub(crate) fn between(&self, from: usize, to: usize) -> String {
         let lines = self.0.get(from..to.min(self.0.len()));
         lines.unwrap_or_default().concat()
     }
 
     /// Returns the number of lines.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 }

@@ -6,11 +6,11 @@ use gix_merge::blob::Resolution;
 use gix_merge::blob::builtin_driver::text::{Conflict, ConflictStyle, Labels, Options};
 use gix_merge::blob::builtin_driver::{self};
 
-use super::alignment::fastest_algorithm;
 use super::diff_bounds::choose_bounded_algorithm;
+use crate::frozen::alignment::fastest_algorithm;
 
 /// Merges by line. Returns `None` on conflict or if swapping the sides changes the result.
-pub(super) fn merge(rules: MergeRules, [a, base, b]: [&[u8]; 3]) -> Option<Vec<u8>> {
+pub(crate) fn merge(rules: MergeRules, [a, base, b]: [&[u8]; 3]) -> Option<Vec<u8>> {
     let conflict = Conflict::Keep {
         style: ConflictStyle::Merge,
         marker_size: std::num::NonZeroU8::new(Conflict::DEFAULT_MARKER_SIZE)?,
@@ -21,7 +21,7 @@ pub(super) fn merge(rules: MergeRules, [a, base, b]: [&[u8]; 3]) -> Option<Vec<u
 }
 
 /// Merges by line, resolving a conflict with the lines of `a` followed by the lines of `b`.
-pub(super) fn union(rules: MergeRules, texts: [&[u8]; 3]) -> Option<Vec<u8>> {
+pub(crate) fn union(rules: MergeRules, texts: [&[u8]; 3]) -> Option<Vec<u8>> {
     // Without a final newline, the last line of `a` would run into the lines of `b`.
     let [a, base, b] = texts.map(with_final_newline);
     let algorithm = choose_algorithm(rules, [&a, &base, &b])?;

@@ -9,10 +9,10 @@ use super::value::StructuredValue;
 
 /// The TOML format. The entries of an array of tables are keyed by index, which only the check of
 /// the merged value makes safe.
-pub(super) struct TomlFormat;
+pub(crate) struct TomlFormat;
 
 /// Returns whether `text` is valid TOML.
-pub(super) fn is_valid(text: &[u8]) -> bool {
+pub(crate) fn is_valid(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok_and(|t| TomlFormat::parse_value(t).is_some())
 }
 

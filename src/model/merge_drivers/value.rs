@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum nesting depth.
-pub(super) const DEPTH_MAX: usize = 100;
+pub(crate) const DEPTH_MAX: usize = 100;
 
 /// A parsed value, independent of formatting.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum StructuredValue {
+pub(crate) enum StructuredValue {
     /// A scalar, compared by type and text.
     Scalar(String),
     /// A list.
@@ -20,7 +20,7 @@ pub(super) enum StructuredValue {
 }
 
 /// Returns the changed side, or `None` if the sides changed differently.
-pub(super) fn changed_side<'a, T: PartialEq>(
+pub(crate) fn changed_side<'a, T: PartialEq>(
     base: Option<&T>,
     a: &'a T,
     b: &'a T,
@@ -33,7 +33,7 @@ pub(super) fn changed_side<'a, T: PartialEq>(
 
 /// Merges lists of entries by key, in the order of `a`. `merge_entry` combines the entries that
 /// both sides have. Returns `None` on conflict or for duplicate keys.
-pub(super) fn merge_keyed<T: Clone + PartialEq>(
+pub(crate) fn merge_keyed<T: Clone + PartialEq>(
     [base, a, b]: [&[T]; 3],
     key: fn(&T) -> &str,
     merge_entry: fn(Option<&T>, &T, &T) -> Option<T>,
@@ -81,7 +81,7 @@ fn by_key<T>(entries: &[T], key: fn(&T) -> &str) -> Option<BTreeMap<&str, &T>> {
 }
 
 /// Performs a three-way merge. Returns `None` on conflict.
-pub(super) fn merge(
+pub(crate) fn merge(
     base: Option<&StructuredValue>,
     a: &StructuredValue,
     b: &StructuredValue,

@@ -15,10 +15,10 @@ use super::value::{DEPTH_MAX, StructuredValue};
 use super::yaml_aliases;
 
 /// The YAML format.
-pub(super) struct YamlFormat;
+pub(crate) struct YamlFormat;
 
 /// Returns whether `text` is a single supported YAML document.
-pub(super) fn is_valid(text: &[u8]) -> bool {
+pub(crate) fn is_valid(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok_and(|t| parse(t).is_some())
 }
 

@@ -231,7 +231,7 @@ pub fn keep_alive(
 }
 
 /// Writes a keep-commit for [`NewRecordCommit::tips`] that states the author's clock, which a
-/// borrowed stamp does not show. Older releases carry the commit along without reading it.
+/// borrowed stamp does not show.
 ///
 /// # Errors
 /// Fails if the store cannot be written.

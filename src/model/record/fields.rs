@@ -11,7 +11,7 @@ use crate::record::model::{FileMetadata, LwwRegister};
 use crate::record::tenure::TENURE_XATTR;
 
 /// Stored in place of a user or group id to give a file back to the owner of each mount. No user has
-/// this id. Only commits of version 3 contain it, because earlier releases would show the number.
+/// this id. Only commits from version 3 on contain it.
 pub const MOUNT_OWNER: u32 = u32::MAX;
 
 impl FileMetadata {

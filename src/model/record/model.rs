@@ -221,7 +221,7 @@ mod stored_text {
 
     use super::{MergedText, RawOid};
 
-    /// The first two variants have the bytes of an `Option`, as earlier releases store the field.
+    /// The first two variants have the bytes of an `Option`, which stored records have in this place.
     #[derive(Serialize, Deserialize)]
     enum StoredText {
         Absent,

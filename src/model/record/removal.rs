@@ -143,7 +143,7 @@ pub struct PurgeOrder {
     #[serde(with = "oid_list")]
     pub blobs: Vec<Oid>,
     /// The SHA-256 of each content with its blob. A chunk store can have any content, because small
-    /// content can be stored by id. Release 0.1.0 lists only large files.
+    /// content can be stored by id. A purge without findings lists only large files.
     pub large: Vec<([u8; 32], [u8; 20])>,
 }
 

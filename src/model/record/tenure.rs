@@ -3,7 +3,7 @@
 //! Every new location begins a new tenure, unless its author marks it as the continuation of an earlier one, as a save
 //! does. The mark is an extended attribute that no program sees, one for each branch that has written a location.
 //!
-//! Invariant: only commits under version 4 of the merge rules have marks, because older releases would show them.
+//! Invariant: only commits under version 4 of the merge rules have marks.
 //! Pure. Threads: any.
 
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
 //! Objects together with their encodings, so that no step from the journal to a pack or a peer encodes them again.
 //!
 //! In the journal, a batch is its deltas, and then a pack of the other objects. A delta is the byte 1, the id of a tree,
-//! the id of its base, the length of the delta as `u32`, and the delta. Earlier releases read only packs.
+//! the id of its base, the length of the delta as `u32`, and the delta.
 //!
 //! Invariant: the base of a delta is an earlier object of the batch, or is stored already. Plain data.
 

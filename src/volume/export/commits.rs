@@ -7,10 +7,10 @@
 use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeSet, HashSet};
 
-use cellfs_base::format::MergeRules;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
+use cellfs_model::frozen::export::{has_third_rules, names_second_rules};
 use cellfs_model::merge::pushed_tree::have_same_files;
 use cellfs_model::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
 use cellfs_model::merge::{escape, visible};
@@ -34,10 +34,6 @@ use crate::history::view::HeadInfo;
 pub(super) const REWRITTEN: &[u8] = b"done";
 /// Replaces the message of a commit that changes a hidden file.
 pub(super) const ANONYMOUS_MESSAGE: &[u8] = b"Update files\n";
-/// The value of [`EXPORT_HEADER`] in commits whose export reads `.gitignore` only as git does.
-const FIRST_RULES: &[u8] = b"1";
-/// The first value of [`EXPORT_HEADER`] with which clones get no trash.
-const TRASH_RULES: u8 = 3;
 
 /// The most record commits that stay known between two exports.
 const KEPT_RECORDS_MAX: usize = 4096;
@@ -275,10 +271,7 @@ impl CommitExporter {
             parents: &parents,
             is_refresh,
             guards_misread_rules: has_third_rules(&input.commit)
-                || input
-                    .commit
-                    .header(EXPORT_HEADER)
-                    .is_some_and(|rules| rules != FIRST_RULES),
+                || names_second_rules(&input.commit),
             has_third_rules: has_third_rules(&input.commit),
             is_pointer: &|blob| Ok(read_pointer(from.repo, blob)?.is_some()),
             is_large: &|path| match &input.state {
@@ -313,17 +306,6 @@ impl CommitExporter {
     }
 }
 
-/// Whether a folder commit or a derived merge was made under version 4 of the merge rules, or a later one.
-fn has_third_rules(commit: &GitCommit) -> bool {
-    let read = |header| {
-        str::from_utf8(commit.header(header)?)
-            .ok()?
-            .parse::<u8>()
-            .ok()
-    };
-    read(EXPORT_HEADER) >= Some(TRASH_RULES) || read(MERGE_HEADER) >= Some(MergeRules::V4.number())
-}
-
 /// Whether a node made the commit. `git commit --amend` copies the headers but not the committer.
 pub(super) fn is_made_by_node(commit: &GitCommit) -> bool {
     use bstr::ByteSlice;
@@ -339,11 +321,8 @@ pub(super) fn is_folder_commit(commit: &GitCommit) -> bool {
 
 /// Whether an exported commit may get another id, as long as no client is known to have the commit.
 pub(super) fn may_be_replaced(commit: &GitCommit) -> bool {
-    let has_current_rules = commit
-        .header(EXPORT_HEADER)
-        .is_some_and(|rules| rules != FIRST_RULES);
     is_made_by_node(commit)
-        && (has_current_rules || commit.header(MERGE_HEADER).is_some())
+        && (names_second_rules(commit) || commit.header(MERGE_HEADER).is_some())
         && kept_commit(commit).is_none()
 }
 

@@ -11,7 +11,7 @@ use cellfs_base::record_file::RecordFile;
 use cellfs_model::record::removal::ExportSeed;
 use cellfs_storage::git::objects::ObjectStore;
 
-/// Changes with the rules: an earlier release may have exported later commits by its own rules.
+/// Changes with the rules: an index with another magic may have applied other rules to the same commits.
 const MAGIC: [u8; 8] = *b"cellfsX3";
 
 type IndexRecord = [u8; 41];

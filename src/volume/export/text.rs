@@ -126,7 +126,7 @@ impl TextCharset {
 
     fn decode(self, bytes: &[u8]) -> Option<String> {
         match self {
-            // Earlier releases put pushed blobs into the folder as UTF-8. A line break in a wide
+            // The history can have a pushed blob as UTF-8. A line break in a wide
             // encoding contains a NUL.
             Self::Wide(_) if bytes.contains(&b'\n') && !bytes.contains(&0) && bytes.is_utf8() => {
                 None

@@ -1,7 +1,7 @@
 //! Recognizes git's lock files. They stay on the node that made them, so a lock of a node that is
 //! cut off or has crashed never blocks git elsewhere.
 //!
-//! A lock that an older release or a client has replicated is hidden on the other nodes. In an ordered
+//! A lock that a commit has all the same is hidden on the other nodes. In an ordered
 //! directory a lock must exclude other nodes, and is replicated. Threads: any.
 
 use cellfs_base::name::EntryName;

@@ -8,6 +8,7 @@ mod clients;
 mod default_branch;
 pub(crate) mod directories;
 mod ended_links;
+mod frozen;
 mod import;
 mod lineage;
 mod positions;

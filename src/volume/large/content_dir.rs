@@ -5,7 +5,7 @@
 //! second disk. The marks of retained files live with the content, so a store claims only content that it has.
 //!
 //! Invariant: the volume's own directory is the place in use while it has `overlay` and lacks `content-moved`.
-//! `overlay` alone is no proof, because an older release creates it before refusing the volume.
+//! `overlay` alone is no proof, because a start that has failed can leave it behind.
 //! Threads: the thread that opens the volume.
 
 use std::fs::{self, File};

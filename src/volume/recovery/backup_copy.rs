@@ -114,7 +114,7 @@ fn list_object_files(dir: &Path) -> io::Result<()> {
     fs::write(list, text)
 }
 
-/// Returns whether the copy of a volume lacks a file with git objects. A copy of an earlier release can tell that only
+/// Returns whether the copy of a volume lacks a file with git objects. A copy without the list can tell that only
 /// if the whole directory of packs has gone.
 ///
 /// # Errors

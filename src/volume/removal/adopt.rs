@@ -300,7 +300,7 @@ impl HistoryRemover {
             findings.versions.extend(holding);
         }
 
-        // Even empty findings tell this purge from one of release 0.1.0.
+        // Even empty findings say that the purge has listed the other paths with its content.
         if !order.blobs.is_empty() || !findings.versions.is_empty() {
             markers.push(add_note(&stage, PURGE_FINDINGS, &findings, time_ms)?);
         }

@@ -5,6 +5,7 @@
 //! prune they have missing blobs.
 
 mod chunks;
+mod frozen;
 mod late;
 mod listed_files;
 mod merged_text;

@@ -22,7 +22,7 @@ pub(super) struct IdleSide {
     pub(super) is_new: bool,
     /// The side has moved the file.
     pub(super) is_moved: bool,
-    /// The side has turned a blob into a large file, or the reverse. Older releases take that for work.
+    /// The side has turned a blob into a large file, or the reverse. Stored corrections may have taken that for work.
     pub(super) has_new_form: bool,
 }
 

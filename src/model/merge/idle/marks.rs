@@ -1,7 +1,7 @@
 //! Lets the author of a commit state that it did no work on some files.
 //!
 //! Only the author can tell a reader's checkpoint from a transaction. The statement is a header of the commit's
-//! keep-commit, which older releases carry along without reading it. A missing mark is always safe. Threads: any.
+//! keep-commit. A missing mark is always safe. Threads: any.
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::Stamp;

@@ -80,7 +80,7 @@ impl<'a> StoreMeeting<'a> {
     ) -> RecordResult<Self> {
         let heads = heads.iter().map(|id| commit::decode(joined.src.objs, id));
         let mut heads = heads.collect::<RecordResult<Vec<_>>>()?;
-        // Older releases would neither keep the sides through a cut, nor carry the note through a merge.
+        // Under earlier rules, neither does a cut keep the sides, nor does a merge carry the note.
         if heads
             .iter()
             .all(|commit| commit.head.rules < MergeRules::V4)

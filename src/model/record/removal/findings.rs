@@ -44,7 +44,7 @@ pub struct UnlistedVersion {
 }
 
 /// The content of a note in [`crate::record::ref_markers::PURGE_FINDINGS`]. Every commit that adds
-/// a purge adds such a note too, except in release 0.1.0.
+/// a new purge adds such a note too.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeFindings {
     /// The name of the node that examined the versions.
@@ -68,7 +68,7 @@ pub struct NotedVersion<'a> {
 }
 
 impl HistoryRemovals {
-    /// Returns the findings in the commit of a purge. A purge of release 0.1.0 has no findings.
+    /// Returns the findings in the commit of a purge. For a purge without any, see [`crate::frozen::purges`].
     #[must_use]
     pub fn findings_beside(&self, purge: &RefValue) -> Option<&PurgeFindings> {
         let found = self

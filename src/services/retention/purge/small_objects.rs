@@ -1,16 +1,16 @@
-//! Finds the objects with content that a purge of release 0.1.0 removed from small files.
+//! Finds the objects with content that a purge without findings has removed from small files.
 //!
 //! Such a purge names the content only by its git id, and an object has a SHA-256. So the node reads
 //! each object that it stores, once, when somebody asks about such a purge. Threads: any that may block.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
 use cellfs_base::limit::OBJECT_BYTES_MAX;
 use cellfs_base::sync::lock;
-use cellfs_model::record::refs::RefValue;
-use cellfs_model::record::removal::{HistoryRemovals, PurgeOrder};
+use cellfs_model::frozen::purges::blobs_without_hash;
+use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_network::feed::FeedCursor;
 use cellfs_storage::chunk::Sha256;
 use cellfs_volume::{Volume, VolumeResult};
@@ -28,24 +28,6 @@ pub(crate) struct PurgedObject {
     pub(crate) len: u64,
     /// A user has deleted the object, so its chunks are due for deletion.
     pub(crate) is_deleted: bool,
-}
-
-/// Returns the blobs for which a purge has no SHA-256.
-fn blobs_without_hash(
-    removals: &HistoryRemovals,
-    note: &RefValue,
-    order: &PurgeOrder,
-) -> HashSet<Oid> {
-    if removals.findings_beside(note).is_some() {
-        return HashSet::new();
-    }
-    let hashed: HashSet<Oid> = order
-        .large
-        .iter()
-        .map(|(_, blob)| Oid::from(*blob))
-        .collect();
-    let blobs = order.blobs.iter().copied();
-    blobs.filter(|blob| !hashed.contains(blob)).collect()
 }
 
 impl PurgeEraser {

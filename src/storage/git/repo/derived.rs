@@ -30,7 +30,7 @@ impl BareRepo {
     pub fn load_derived<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         let stored = FORMAT.read::<([u8; 32], T)>(&self.derived_dir().join(name));
         let (shallow, value) = stored.ok().flatten()?;
-        // An earlier release prunes without removing the files.
+        // The file may be from before a prune.
         (shallow == self.digest_shallow()).then_some(value)
     }
 

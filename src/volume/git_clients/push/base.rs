@@ -22,7 +22,7 @@ use crate::history::derive;
 use crate::history::view::{HeadInfo, View};
 
 /// A state that is part of the base, with the dot of the real commit that introduced the state.
-type BasePart = (Dot, HeadInfo);
+pub(super) type BasePart = (Dot, HeadInfo);
 
 /// What the commits of a client reveal about the client's knowledge.
 #[derive(Default)]
@@ -114,7 +114,7 @@ impl ReceiverSession<'_> {
     }
 
     /// Returns the states of the marked pushes and of the latest `known` content commits.
-    fn recorded_parts(&self, view: &View, known: &[Oid]) -> VolumeResult<Vec<BasePart>> {
+    pub(super) fn recorded_parts(&self, view: &View, known: &[Oid]) -> VolumeResult<Vec<BasePart>> {
         let index = &self.state.records;
         let src = self.store.source(view);
         let refs = &self.store.ref_table(view)?.stored;
@@ -141,7 +141,7 @@ impl ReceiverSession<'_> {
         Ok(parts)
     }
 
-    fn join_parts(
+    pub(super) fn join_parts(
         &self,
         view: &View,
         scratch: &Arc<MemoryStore>,
@@ -160,46 +160,6 @@ impl ReceiverSession<'_> {
             derive::derive_view_within(scratch.clone(), &self.store.cache, heads, &view.heads)?;
         base.stage.absorb(scratch);
         Ok(base)
-    }
-
-    /// Rebuilds the pusher's state of a push that the first release merged with folder writes.
-    fn replay_unmarked_push(
-        &self,
-        view: &View,
-        scratch: &Arc<MemoryStore>,
-        tip: Oid,
-        marked: &[Oid],
-    ) -> VolumeResult<Option<BasePart>> {
-        let index = &self.state.records;
-        if index.by_content.contains_key(&tip) {
-            return Ok(None);
-        }
-        let src = self.store.source_of(&**scratch);
-        let graph = self.store.graph(src.objs);
-        for merge in graph.range(view.commit.as_slice(), &[tip])?.iter().rev() {
-            if graph.node(*merge)?.parents.contains(&tip)
-                && let Some(dot) = dot_of(&git_commit::read(src.objs, merge)?)
-                && let Some(record) = index.by_dot.get(&dot)
-            {
-                let parts = self.recorded_parts(view, &graph.range(&[tip], marked)?)?;
-                let base = self.join_parts(view, scratch, &parts)?;
-                let update = BranchUpdate {
-                    commit: tip,
-                    base,
-                    ahead: UnrecordedCommits::default(),
-                    forced: false,
-                };
-                // That release moved no directories.
-                let changes = self
-                    .file_changes(&update, &update.base, scratch, &[])?
-                    .changes;
-                let stamp = derive::read_head(src, *record)?.stamp;
-                let state =
-                    self.store_pusher_state(&update, view, scratch, &changes, stamp, Some(*merge))?;
-                return Ok(Some((dot, derive::read_head(src, state)?)));
-            }
-        }
-        Ok(None)
     }
 }
 

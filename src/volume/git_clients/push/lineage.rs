@@ -48,8 +48,8 @@ impl UnmarkedPushes {
     }
 }
 
-/// Lists the commits of git clients that `tips` reach, and `hidden` does not. Nodes of the first release accept pushes
-/// without setting a marker.
+/// Lists the commits of git clients that `tips` reach, and `hidden` does not. The history can have pushes
+/// without a marker.
 fn find_pushes(graph: CommitGraph<'_>, tips: &[Oid], hidden: &[Oid]) -> VolumeResult<Vec<Oid>> {
     let mut pushes = Vec::new();
     for id in graph.range(tips, hidden)? {

@@ -17,7 +17,7 @@ use cellfs_storage::chunk::pointer::parse_pointer;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 
 use super::listed_files::{ListedFiles, TracedHistory};
-use super::places::{PlacedBlob, added_by, find_other_names, is_temporary, is_within};
+use super::places::{PlacedBlob, added_by, find_other_names, is_temporary};
 use super::targets::{PurgeTargets, WholePath};
 use super::{ActivePurge, content_hash, has_content, records_with};
 use crate::VolumeResult;
@@ -232,46 +232,6 @@ impl HistoryRemover {
             Some(bytes.as_slice().to_vec())
         };
         Ok(Some(ListedFiles::follow(target, listed, &trace, &read)))
-    }
-
-    /// Returns the versions that new purges of release 0.1.0 would take from other paths of `view`. Release 0.1.0 lists
-    /// no such path.
-    pub(in crate::removal) fn find_endangered_versions(
-        &self,
-        view: &View,
-        arrived: &HistoryRemovals,
-    ) -> VolumeResult<BTreeSet<UnlistedVersion>> {
-        let objs = &*view.stage;
-        let mut versions = BTreeSet::new();
-        for (note, order) in &arrived.purges {
-            if view.contains(&[note.stamp.dot()]) || arrived.findings_beside(note).is_some() {
-                continue;
-            }
-            let mut wanted: HashSet<Oid> = order.blobs.iter().copied().collect();
-            wanted.retain(|id| objs.has(id).unwrap_or(false));
-            if wanted.is_empty() {
-                continue;
-            }
-            let target = VolumePath::new(&order.label)?;
-            let is_target = |path: &VolumePath| is_within(path, &target);
-            let search = PurgeSearch::new(self, view, &[])?;
-            let commits = self.trace_blobs(view, search.commit_ids(), &wanted)?;
-            // Release 0.1.0 does list a file's content under the file's earlier names.
-            let names = find_other_names(&commits, |(path, _)| is_target(path), |_| true);
-            let names: BTreeSet<_> = names.into_iter().map(|(path, _)| path).collect();
-            for (path, blob) in added_by(&commits) {
-                if !is_target(&path) && !names.contains(&path) {
-                    versions.insert(UnlistedVersion {
-                        purge: note.to,
-                        path: path.as_bytes().to_vec(),
-                        blob,
-                        bytes: content_hash(objs, &blob)?.1,
-                        fate: UnlistedFate::Kept,
-                    });
-                }
-            }
-        }
-        Ok(versions)
     }
 }
 

@@ -16,7 +16,7 @@ const RUNS_MIN: usize = 64;
 type LinePair<'a> = InternedInput<&'a [u8]>;
 
 /// Returns the faster algorithm among those that give the histogram diffs from `base` to `sides`.
-pub(super) fn fastest_algorithm(base: &[u8], sides: [&[u8]; 2]) -> Algorithm {
+pub(crate) fn fastest_algorithm(base: &[u8], sides: [&[u8]; 2]) -> Algorithm {
     let pairs = sides.map(|side| LinePair::new(base, side));
     let forced = pairs.each_ref().map(forced_runs);
     if !forced.iter().flatten().any(|runs| *runs >= RUNS_MIN) {

@@ -12,8 +12,8 @@ use serde::Deserialize;
 use serde::de::{MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::lines;
-use super::value::{DEPTH_MAX, changed_side, merge_keyed};
+use crate::merge_drivers::lines;
+use crate::merge_drivers::value::{DEPTH_MAX, changed_side, merge_keyed};
 
 /// Returns whether `text` is valid JSON without duplicate keys.
 pub(super) fn is_valid(text: &[u8]) -> bool {
