@@ -92,9 +92,9 @@ struct VolumeContent {
     objects: Option<String>,
     /// The nodes on which the command ran.
     removers: Vec<NodeId>,
-    /// When the command last ran, in milliseconds since 1970. Earlier releases leave it out.
+    /// When the command last ran, in milliseconds since 1970. A stored setting may lack it.
     time_ms: u64,
-    /// The times of the restores that the removing nodes had heard of. Earlier releases leave it out.
+    /// The times of the restores that the removing nodes had heard of. A stored setting may lack it.
     restores: Option<BTreeSet<u64>>,
 }
 

@@ -69,7 +69,7 @@ impl CellRule {
         )
     }
 
-    /// Lists the kinds of rules that the backups of earlier releases do not record.
+    /// Lists the kinds of rules that a backup without the file of rules does not record.
     pub(super) fn list_unrecorded() -> Vec<Self> {
         let kinds = [
             ("protected volumes", "cellfs volume protect"),
@@ -114,7 +114,7 @@ impl CellRule {
 /// The rules of a cell at the time of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedRules {
-    /// The id of the cell. Unknown for the backups of earlier releases.
+    /// The id of the cell. Unknown for a backup without the file of rules.
     pub(super) cell: Option<NodeId>,
     pub(super) rules: Vec<CellRule>,
 }

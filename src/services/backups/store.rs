@@ -72,7 +72,7 @@ pub(super) struct BackupRecord {
     /// Whether a check has found content that cannot be read.
     #[serde(skip)]
     pub(super) has_damage: AtomicBool,
-    /// The cell's rules. They have a file of their own, which the backups of earlier releases lack.
+    /// The cell's rules. They have a file of their own, which a backup may lack.
     #[serde(skip)]
     pub(super) rules: Option<SavedRules>,
     /// Orders the backups, whatever the clock said.

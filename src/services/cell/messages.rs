@@ -38,7 +38,7 @@ const FLOODED_ACK: u8 = 4;
 /// With the watchers' half, this leaves a quarter of the control connections for other commands.
 const RECEIVERS_MAX: usize = cellfs_control::CONNECTIONS_MAX / 4;
 
-/// Shorter than the library's tags, because members of the first release drop a longer tag.
+/// The limit of a cell's tags, which is below that of the library.
 const TAG_BYTES_MAX: usize = 200;
 
 const _: () = assert!(limits::BODY_BYTES_MAX + 1024 <= cellfs_network::peers::ANNOUNCE_BYTES_MAX);

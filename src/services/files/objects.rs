@@ -201,7 +201,7 @@ impl FilesStore {
         };
         let len = match self.catalog_entry(volume, id)? {
             Some(entry) => entry.len,
-            // The entry may still be on its way, and content of the first release has none.
+            // The entry may still be on its way, and stored content may have none.
             None => {
                 let volume = Some(volume.name().clone());
                 let found = self.objects.object(ObjectQuery { volume, id }).await;

@@ -6,7 +6,7 @@
 //!
 //! Evaluation: a `Forget` voids the subject's statements except for the `keep` list; several lists
 //! are united. Certificates are then validated from the founder down. The log only grows, except
-//! that `disputes` keeps revocations out that contradict each other. A log of an earlier release can
+//! that `disputes` keeps revocations out that contradict each other. A stored log can still
 //! have such revocations, which apply in order of the signer's distance from the founder, then the
 //! signer's id. The module runs no tasks.
 

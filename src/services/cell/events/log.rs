@@ -19,7 +19,7 @@ use cellfs_base::durable;
 pub const EVENT_LOG_BYTES_MAX: usize = 16 << 20;
 /// A segment is closed when it has this fraction of the whole size.
 const SEGMENTS: usize = 64;
-/// The file of the [`EventRuns`]. Earlier releases ignore the name, because it is no number.
+/// The file of the [`EventRuns`]. Unlike the name of a segment, its name is no number.
 const RUNS_FILE: &str = ".runs";
 
 /// Whether a write of the active segment must reach the disk.

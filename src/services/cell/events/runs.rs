@@ -3,7 +3,7 @@
 //! A node that is restored from a backup uses the positions after the backup a second time, so a
 //! position alone does not identify an event. Each run therefore logs under a new random id, and a
 //! cursor has the id of the run that wrote the entry before the cursor. Entries from before the first
-//! listed run have the id of the log itself, as in the cursors of earlier releases.
+//! listed run have the id of the log itself.
 //!
 //! Invariant: a pair of id and position never stands for two different entries. Pure logic.
 

@@ -258,7 +258,7 @@ impl CellSettings {
     }
 
     /// Signs this map's value for the key of a void entry anew, so that it wins on nodes that have yet to hear of the
-    /// revocation, or run an earlier release.
+    /// revocation.
     ///
     /// # Errors
     /// Fails if the map is full.

@@ -35,7 +35,7 @@ pub enum LinkFinding {
     Ended,
 }
 
-/// The findings of all nodes about a link. A link of an older release has none at first, and then follows its path.
+/// The findings of all nodes about a link. A link that was stored without a target has none at first, and then follows its path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkBinding {
     /// What must be at the link's path.

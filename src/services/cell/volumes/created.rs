@@ -55,7 +55,7 @@ impl VolumeService {
         let settings = self.settings.current();
         let created = settings.list(SETTING_PREFIX);
         let mut names: BTreeSet<_> = created.filter_map(|(name, _)| name.parse().ok()).collect();
-        // Release 0.1.0 records only the choice of hosts.
+        // The settings may have only the choice of hosts of a volume.
         names.extend(self.roles.restricted_volumes());
         // A volume that a push or a folder has begun has no record, and the node may have lost its directory.
         names.extend(self.awaited.list_marked());

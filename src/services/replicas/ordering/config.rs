@@ -21,10 +21,10 @@ pub(super) struct OrderingConfig {
     /// The nodes to ask. The log decides which nodes vote, so during a change the list has the old and the new voters.
     pub(super) voters: Vec<NodeId>,
     pub(super) directories: Vec<(VolumeName, OrderedDirectory)>,
-    /// The number of voters that was chosen. Earlier releases leave it out.
+    /// The number of voters that was chosen. A stored setting may lack it.
     #[serde(default)]
     pub(super) seats: usize,
-    /// During a change of the voters, the old sets and then the new one. Otherwise empty. Earlier releases leave it out.
+    /// During a change of the voters, the old sets and then the new one. Otherwise empty. A stored setting may lack it.
     #[serde(default, skip_serializing_if = "VoterSets::is_empty")]
     pub(super) change: VoterSets,
 }

@@ -17,8 +17,7 @@ pub(super) type VolumeKey = [u8; 16];
 /// What is to become of an object. At equal times the later variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ObjectFate {
-    /// Written by release 0.1.0, whose nodes do not fetch such content without a number of copies.
-    /// Later releases treat it like `Replicated`.
+    /// Only stored entries have this fate. It counts as `Replicated`.
     Stored,
     /// Without a number of copies, every node that keeps everything fetches the content.
     Replicated,
@@ -94,7 +93,7 @@ pub struct CatalogEntry {
     pub time_ms: u64,
     /// Whether the object is stored or deleted.
     pub fate: ObjectFate,
-    /// The author of a deletion. Unknown in a cell that may have older nodes.
+    /// The author of a deletion. A stored entry may lack it.
     pub(super) remover: Option<RemoverTag>,
 }
 
