@@ -7,6 +7,7 @@ mod files;
 mod invariants;
 mod layers;
 mod markdown;
+mod releases;
 mod source_tree;
 mod statements;
 mod test_scripts;
