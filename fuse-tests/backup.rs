@@ -1,4 +1,4 @@
-//! `cellfs export` on running and killed nodes, and nodes that are restored from a backup.
+//! `cellfs volume export` on running and killed nodes, and nodes that are restored from a backup.
 
 mod damage;
 mod rescue;

@@ -1,4 +1,4 @@
-//! `cellfs watch` and `GET /v1/events` on one node. `integration/cluster/observers.rs` has a cell.
+//! `cellfs volume watch` and `GET /v1/events` on one node. `integration/cluster/observers.rs` has a cell.
 
 use std::ffi::OsStr;
 use std::fs;

@@ -1,4 +1,4 @@
-//! `cellfs gc` with concurrent edits, kills at any point, and offline peers.
+//! `cellfs node gc` with concurrent edits, kills at any point, and offline peers.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};

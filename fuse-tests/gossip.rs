@@ -1,4 +1,4 @@
-//! `cellfs kv`, `send`, `receive` and `eval gossip`, with real nodes.
+//! `cellfs gossip kv`, `send`, `receive` and `eval`, with real nodes.
 
 use std::fs::{self, File};
 use std::process::{Command, Output};
@@ -95,7 +95,7 @@ fn entries_reach_all_members_and_survive_a_kill() {
     wait_for_value(&third, "n1", "last", Some("write"));
 }
 
-/// Runs `cellfs send` with a body.
+/// Runs `cellfs gossip send` with a body.
 fn send(lab: &TestCluster, node: &RunningNode, args: &[&str], body: &[u8]) -> Output {
     fs::write(lab.path("body"), body).expect("written");
     let mut command = Command::new(program());

@@ -1,4 +1,4 @@
-//! `cellfs restart` while programs have files open: the programs see only a delay.
+//! `cellfs node restart` while programs have files open: the programs see only a delay.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;

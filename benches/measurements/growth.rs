@@ -1,4 +1,4 @@
-//! Measures the disk usage of 10,000 single-line commits, before and after `cellfs gc`. Run by
+//! Measures the disk usage of 10,000 single-line commits, before and after `cellfs node gc`. Run by
 //! `packaging/bench.sh`.
 
 use std::collections::HashMap;

@@ -1,4 +1,4 @@
-//! `cellfs export` on a state directory in which one file after the other is damaged.
+//! `cellfs volume export` on a state directory in which one file after the other is damaged.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! `cellfs retention --history` on real nodes, with stock git as the client.
+//! `cellfs volume retention --history` on real nodes, with stock git as the client.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! `cellfs purge` on real nodes: purged text is in no file of any state directory.
+//! `cellfs volume purge` on real nodes: purged text is in no file of any state directory.
 
 mod holds;
 

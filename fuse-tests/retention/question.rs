@@ -1,4 +1,4 @@
-//! What `cellfs retention` asks and prints before a new policy expires content.
+//! What `cellfs volume retention` asks and prints before a new policy expires content.
 
 use harness::{RunningNode, SOON, TestCluster, wait_until};
 use testkit::fresh_noise;

@@ -1,12 +1,27 @@
 //! Commands that meet a node of another control protocol, and a node that cannot restart in place.
 
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixListener;
-use std::sync::mpsc::{Receiver, channel};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::mpsc::{Receiver, Sender, channel};
 
 use serde_json::{Value, json};
 
 use super::{CliFixture, send_raw_request};
+
+fn answer_in_protocol_1(mut stream: &UnixStream, arrived: &Sender<String>) {
+    for line in BufReader::new(stream).lines().map_while(Result::ok) {
+        let request: Value = serde_json::from_str(&line).unwrap_or_default();
+        let refuse = |what| json!({"v": 1, "error": {"what": what, "hint": "-", "code": 1}});
+        let answer = match request["op"].as_str().filter(|_| request["v"] == 1) {
+            Some("shutdown") => json!({"v": 1, "ok": null}),
+            Some("status") => json!({"v": 1, "ok": {"pid": 0, "mounts": []}}),
+            Some(_) => refuse("its handover format is incompatible"),
+            None => refuse("the node speaks 1"),
+        };
+        let _ = arrived.send(line);
+        let _ = writeln!(stream, "{answer}");
+    }
+}
 
 /// Serves the control socket like a node of protocol 1, and returns the lines that arrive.
 fn serve_protocol_1(home: &CliFixture) -> Receiver<String> {
@@ -15,19 +30,8 @@ fn serve_protocol_1(home: &CliFixture) -> Receiver<String> {
     let (arrived, lines) = channel();
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            for line in BufReader::new(&stream).lines().map_while(Result::ok) {
-                let request: Value = serde_json::from_str(&line).unwrap_or_default();
-                let refuse =
-                    |what| json!({"v": 1, "error": {"what": what, "hint": "-", "code": 1}});
-                let answer = match request["op"].as_str().filter(|_| request["v"] == 1) {
-                    Some("shutdown") => json!({"v": 1, "ok": null}),
-                    Some("status") => json!({"v": 1, "ok": {"pid": 0, "mounts": []}}),
-                    Some(_) => refuse("its handover format is incompatible"),
-                    None => refuse("the node speaks 1"),
-                };
-                let _ = arrived.send(line);
-                let _ = writeln!(&stream, "{answer}");
-            }
+            let arrived = arrived.clone();
+            std::thread::spawn(move || answer_in_protocol_1(&stream, &arrived));
         }
     });
     lines
@@ -68,24 +72,26 @@ fn a_stop_and_a_restart_reach_an_earlier_node() {
 }
 
 #[test]
-fn a_node_refuses_an_earlier_command_and_reads_no_further() {
+fn a_node_refuses_each_earlier_command_and_reads_no_upload() {
     let home = CliFixture::new();
     home.ok(&["serve"]);
-    let requests = b"{\"v\":1,\"op\":\"add\"}\n{\"v\":2,\"op\":\"status\"}\n";
-    let answers = send_raw_request(&home.state, requests);
-    assert!(
-        answers.contains("the node runs another release"),
-        "{answers}"
-    );
-    assert_eq!(answers.lines().count(), 1, "{answers}");
+    let requests = [
+        r#"{"v":1,"op":"status"}"#,
+        r#"{"v":1,"op":"add"}"#,
+        "\x17\0\0\0",
+        r#"{"v":2,"op":"status"}"#,
+    ];
+    let answers = send_raw_request(&home.state, (requests.join("\n") + "\n").as_bytes());
+    assert_eq!(answers.matches("another release").count(), 2, "{answers}");
+    assert_eq!(answers.lines().count(), 3, "{answers}");
 }
 
 #[test]
 fn a_refused_restart_lists_the_flags_of_the_node() {
     let home = CliFixture::new();
-    home.ok(&["serve", "--name", "my node", "--volume", "notes"]);
+    home.ok(&["serve", "--name", "a$b", "--volume", "notes"]);
     let said = home.run(&["node", "restart"]).err;
     let state = home.state.display();
-    let serve = format!(" serve --state {state} '--name=my node' --volume=notes\n");
+    let serve = format!(" serve --state {state} '--name=a$b' --volume=notes\n");
     assert!(said.ends_with(&serve), "{said}");
 }

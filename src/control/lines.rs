@@ -69,15 +69,19 @@ pub(crate) fn encode_request<C: Command>(command: &C, protocol: u32) -> CommandR
     Ok(bytes)
 }
 
-/// Returns the name and the fields of the command in a request line.
-pub(crate) fn split_request(line: &[u8]) -> CommandResult<(String, Value)> {
-    /// Parses only the version, to distinguish another protocol from garbage.
+/// Returns the protocol of a request line. Fails for a line that is no request in any protocol.
+pub(crate) fn read_protocol(line: &[u8]) -> CommandResult<u32> {
     #[derive(Deserialize)]
     struct VersionProbe {
         v: u32,
     }
     let VersionProbe { v } = serde_json::from_slice(line)
         .map_err(|e| CommandError::usage(format!("not a request: {e}")))?;
+    Ok(v)
+}
+
+/// Returns the name and the fields of the command in a request line of protocol `v`.
+pub(crate) fn split_request(line: &[u8], v: u32) -> CommandResult<(String, Value)> {
     if v != PROTOCOL_VERSION {
         let what = format!(
             "the node runs another release than this command: it speaks control protocol {PROTOCOL_VERSION}, not {v}"

@@ -247,13 +247,17 @@ impl CommandTable {
 
     /// Runs the command of a request line, and answers it.
     pub(crate) async fn serve(&self, line: &[u8], to: &mut ControlConnection) -> io::Result<()> {
-        let (name, mut fields) = match lines::split_request(line) {
-            Ok(request) => request,
+        let protocol = match lines::read_protocol(line) {
+            Ok(protocol) => protocol,
             Err(failure) => {
                 send_answer::<()>(to, Err(failure)).await?;
-                // An upload may follow, and would be read as requests.
-                return Err(io::Error::other("the client speaks another protocol"));
+                // This can be the content of a refused upload, whose rest would be read as requests.
+                return Err(io::Error::other("a line is no request"));
             }
+        };
+        let (name, mut fields) = match lines::split_request(line, protocol) {
+            Ok(request) => request,
+            Err(failure) => return send_answer::<()>(to, Err(failure)).await,
         };
         let Some(handler) = self.handlers.get(name.as_str()) else {
             return send_answer::<()>(to, Err(lines::unknown_command(&name))).await;

@@ -25,7 +25,7 @@ impl BackgroundProcess {
         Self { child, output }
     }
 
-    /// Starts `cellfs watch --json`.
+    /// Starts `cellfs volume watch --json`.
     pub fn watch(state: &Path, args: &[&str], output: PathBuf) -> Self {
         let mut command = Command::new(program());
         command.args(["volume", "watch", "--json"]).args(args);
@@ -135,7 +135,7 @@ pub fn count_steps(node: &RunningNode, step: &str) -> u64 {
     read_metric(node, &format!("{family}{{operation=\"{step}\"}}"))
 }
 
-/// Returns the `Authorization` header for the token of `cellfs url`.
+/// Returns the `Authorization` header for the token of `cellfs volume url`.
 pub fn url_token_header(node: &RunningNode, flags: &[&str]) -> String {
     let url = node.cli(&[&["volume", "url"], flags].concat());
     let token = url.split([':', '@']).nth(2).expect("a token");
