@@ -28,7 +28,8 @@ upgrade() {
     local said
     offer "$1" 2
     follow "$1" 'Debian and Ubuntu'
-    said=$output
+    # apt runs the package's scripts on a terminal.
+    said=${output//$'\r'/}
     sed -n '/^Warning/,$p' <<<"$said"
     expect_in 'did not switch' "$said"
     # The folder is away for a moment, so its writer waits.
