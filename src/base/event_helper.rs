@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::name::EntryName;
-use crate::sys;
+use crate::{process_facts, sys};
 
 /// The error with which a node answers `statfs` from its own helper.
 pub const RECOGNIZED: Errno = Errno::OWNERDEAD;
@@ -68,7 +68,10 @@ pub struct HelperRequest {
 /// # Errors
 /// If a request is malformed or the node is gone.
 pub fn serve() -> io::Result<()> {
-    close_fuse_devices()?;
+    // During a restart the node's descriptors are inheritable for a moment.
+    for device in process_facts::list_fuse_devices()? {
+        drop(sys::inherit(device)?);
+    }
     let mut answers = io::stdout().lock();
     for line in io::stdin().lock().lines() {
         let errno = perform(&serde_json::from_str(&line?)?)
@@ -76,19 +79,6 @@ pub fn serve() -> io::Result<()> {
             .map_or(0, Errno::raw_os_error);
         answers.write_all(&[u8::try_from(errno).unwrap_or(u8::MAX)])?;
         answers.flush()?;
-    }
-    Ok(())
-}
-
-/// During a restart the node's descriptors are inheritable for a moment.
-fn close_fuse_devices() -> io::Result<()> {
-    for entry in std::fs::read_dir("/proc/self/fd")? {
-        let entry = entry?;
-        if std::fs::read_link(entry.path()).is_ok_and(|to| to.as_os_str() == "/dev/fuse")
-            && let Ok(number) = entry.file_name().to_string_lossy().parse()
-        {
-            drop(sys::inherit(number)?);
-        }
     }
     Ok(())
 }

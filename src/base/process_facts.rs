@@ -1,6 +1,7 @@
-//! Facts about other processes, read from `/proc`. A process that the node cannot see has none.
+//! Facts about processes, read from `/proc`. A process that the node cannot see has none.
 
-use std::fs;
+use std::os::fd::RawFd;
+use std::{fs, io};
 
 use procfs::process::Stat;
 use procfs::{FromRead, ProcError, ProcResult};
@@ -69,6 +70,21 @@ pub fn list_open_inodes(pid: u32) -> Vec<u64> {
     let entries = fs::read_dir(format!("/proc/{pid}/fdinfo"));
     let entries = entries.into_iter().flatten().flatten();
     entries.filter_map(read_inode).collect()
+}
+
+/// Lists this process's descriptors of `/dev/fuse`.
+///
+/// # Errors
+/// Fails if `/proc/self/fd` cannot be read. procfs would skip a descriptor that it cannot inspect.
+pub fn list_fuse_devices() -> io::Result<Vec<RawFd>> {
+    let mut devices = Vec::new();
+    for entry in fs::read_dir("/proc/self/fd")? {
+        let entry = entry?;
+        if fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == "/dev/fuse") {
+            devices.extend(entry.file_name().to_string_lossy().parse::<RawFd>());
+        }
+    }
+    Ok(devices)
 }
 
 #[cfg(test)]

@@ -79,7 +79,6 @@ use shared::SharedMountState;
 
 pub use covered::CoveredDirectory;
 pub use mount::{FuseMount, MountRestartState};
-pub use resume::devices;
 
 /// Cache lifetime of entries that are invalidated explicitly.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -21,10 +21,10 @@ use cellfs_base::format::RESTART_STATE;
 use cellfs_base::id::VolumeName;
 use cellfs_base::mount_options::MountOptions;
 use cellfs_base::sync::lock;
-use cellfs_base::sys;
+use cellfs_base::{process_facts, sys};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::restart::{CHECKS_SETTINGS, TAKES_OVER};
-use cellfs_interfaces::fuse::{FuseMount, MountRestartState, devices};
+use cellfs_interfaces::fuse::{FuseMount, MountRestartState};
 use cellfs_services::retention::clocks::SaveOccasion;
 use cellfs_services::volumes::MountedFolders as _;
 use cellfs_volume::recovery::restart::FrozenVolume;
@@ -220,7 +220,7 @@ impl NodeInner {
 
         let failed =
             |e: std::io::Error| CommandError::failed(format!("cannot prepare the handover: {e}"));
-        let mut devices = devices().map_err(failed)?;
+        let mut devices = process_facts::list_fuse_devices().map_err(failed)?;
         let mut covered = Vec::new();
         let mut handed = Vec::new();
         for m in mounts.iter() {

@@ -9,7 +9,7 @@
 //! descriptor kills the mount.
 
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
 use cellfs_base::sys;
@@ -74,19 +74,4 @@ pub(super) fn resend(device: &OwnedFd) -> io::Result<()> {
     message[4..8].copy_from_slice(&RESEND.to_ne_bytes());
     rustix::io::write(device, &message)?;
     Ok(())
-}
-
-/// Returns the process's `/dev/fuse` descriptors.
-///
-/// # Errors
-/// Fails if `/proc/self/fd` cannot be read.
-pub fn devices() -> io::Result<Vec<RawFd>> {
-    let mut all = Vec::new();
-    for e in std::fs::read_dir("/proc/self/fd")? {
-        let e = e?;
-        let is_fuse = std::fs::read_link(e.path()).is_ok_and(|to| to.as_os_str() == "/dev/fuse");
-        let number = e.file_name().to_string_lossy().parse::<RawFd>();
-        all.extend(number.ok().filter(|_| is_fuse));
-    }
-    Ok(all)
 }
