@@ -199,7 +199,7 @@ fn a_secret_with_a_lookalike_character_is_named_and_still_works() {
     let first = first.args(["--secret", &pasted]).start();
     let log = first.log();
     assert!(
-        log.contains("a no-break space") && !log.contains("battery"),
+        log.contains("outside ASCII at position 8 ") && !log.contains("battery"),
         "{log}"
     );
 
@@ -213,7 +213,7 @@ fn a_secret_with_a_lookalike_character_is_named_and_still_works() {
 
     let decomposed = format!("{SECRET} cafe\u{301}");
     let third = lab.node("n3").serve();
-    let cause = "belongs to a cell without one; this node's secret has decomposed accents";
+    let cause = "belongs to a cell without one; this node's secret has a character outside ASCII";
     assert_refused(
         third.args(["--secret", &decomposed, "--join", &host]),
         5,

@@ -8,7 +8,7 @@ use cellfs_base::readable::{format_bytes, format_names};
 use cellfs_base::secret_text::SecretText;
 use cellfs_base::size;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::members::secret_lookalikes::list_lookalikes;
+use cellfs_services::members::secret_lookalikes::find_lookalike;
 use cellfs_services::tokens::commands::TokenSummary;
 use cellfs_services::tokens::links::{ShareCommand, SharedLink};
 use cellfs_services::tokens::passwords::PASSWORD_BYTES_MAX;
@@ -74,7 +74,7 @@ fn read_password() -> CommandResult<SecretText> {
     let text = line.strip_prefix('\u{feff}').unwrap_or(&line);
     let password = text.trim_end_matches(['\r', '\n']);
 
-    let mut traps = list_lookalikes(password);
+    let mut traps = Vec::from_iter(find_lookalike(password));
     if password.trim_matches(' ') != password {
         traps.push("a space at its start or end".to_owned());
     }
