@@ -54,7 +54,7 @@ describe_files() { (cd "f$1/kept" && stat -c '%n %y %a' -- * && sha256sum -- *);
 describe_node() {
   "$1" status --json "${@:2}" | jq -c '[.node, .name, .listen, .mounts]'
   "$1" config --json "${@:2}" | jq -c '.settings[] | select(.key | IN("upload-rate", "keep", "checkout")) | [.key, .value]' | sort
-  findmnt -rno TARGET,OPTIONS -t fuse.cellfs | sort
+  findmnt -rno TARGET,OPTIONS -t fuse.cellfs | grep -F "$top/" | sort
 }
 # refuses TEXT COMMAND...: leaves the command's output in $said.
 refuses() {
