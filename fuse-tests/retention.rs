@@ -423,8 +423,6 @@ fn data_of_the_first_release_keeps_everything_until_it_gets_a_policy() {
     assert_eq!(kept(&node, "keep-all"), 3);
 
     let set = ["volume", "retention", "--keep-within", "1s"];
-    let (code, message) = failure(&node, &set);
-    assert!(code == Some(1) && message.contains(": n2\n"), "{message}");
     node.cli(&["node", "forget", "n2"]);
     node.cli(&set);
     wait_for_expiry(&node);

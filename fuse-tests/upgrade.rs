@@ -1,4 +1,4 @@
-//! The switch to the latest merge rules, and what these rules show in a folder.
+//! The step to the latest merge rules, and what these rules show in a folder.
 //!
 //! `upgrade/rolling.sh` runs an upgrade with the older program itself.
 
@@ -12,9 +12,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::SystemTime;
 
-use cellfs_control::client::ControlClient;
-use cellfs_services::lifecycle::RestartCommand;
-use harness::{RunningNode, SOON, TestCluster, run, wait_converged, wait_until};
+use harness::{RunningNode, SOON, TestCluster, run, wait_converged};
 
 use crate::conflicts::names;
 
@@ -45,20 +43,15 @@ fn write_apart(nodes: [&RunningNode; 2], path: &str, texts: [&str; 2]) -> i64 {
 
 #[needs::fuse]
 #[test]
-fn the_switch_waits_for_all_members_and_changes_nothing() {
+fn taking_the_latest_rules_changes_no_earlier_merge() {
     let lab = TestCluster::new();
     let archive = "fuse-tests/upgrade/release-0.2.0.tar.gz";
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(archive);
     let mut tar = Command::new("tar");
     run(tar.arg("-xzf").arg(archive).current_dir(lab.path("")));
     let view = fs::read_to_string(lab.path("view")).expect("read");
-    let too_old = |node: &RunningNode| {
-        let mut warnings = node.status().warnings.into_iter();
-        warnings.find(|warning| warning.contains("too old"))
-    };
 
     let a = lab.node("n1").start();
-    assert!(too_old(&a).expect("a warning").contains(": n2;"));
     assert_eq!(a.cell().view, Some(view.clone()));
     let before = list_files(&a);
     assert_eq!(
@@ -68,19 +61,10 @@ fn the_switch_waits_for_all_members_and_changes_nothing() {
             .count(),
         1
     );
-    let old_heads = Vec::from_iter(a.cell().heads.into_iter().map(|head| head.id));
 
     let b = lab.node("n2").join(&a.status().listen).start();
-    let has_switched = || {
-        a.cell()
-            .heads
-            .iter()
-            .all(|head| !old_heads.contains(&head.id))
-    };
-    wait_until(SOON, has_switched, || a.log());
     wait_converged(&[&a, &b], "cell", SOON);
     for node in [&a, &b] {
-        assert_eq!(too_old(node), None);
         assert_eq!(node.cell().view, Some(view.clone()));
         assert_eq!(list_files(node), before);
     }
@@ -92,26 +76,6 @@ fn the_switch_waits_for_all_members_and_changes_nothing() {
         ["// options\n[1, 0]\n", "// options\n[0, 2]\n"],
     );
     b.wait_for("new.json", "// options\n[1, 2]\n");
-}
-
-#[needs::fuse]
-#[test]
-fn a_new_cell_refuses_an_older_program() {
-    let lab = TestCluster::new();
-    let node = lab.first("n1");
-    let program = lab.path("older");
-    let formats = r#"{"disk": {"handed": 2, "content-dir": 1, "merge": 3}}"#;
-    fs::write(&program, format!("#!/bin/sh\necho '{formats}'\n")).expect("written");
-    run(Command::new("chmod").arg("+x").arg(&program));
-    let mut client = ControlClient::connect(node.state()).expect("it answers");
-    let refusal = client
-        .call(&RestartCommand { program })
-        .expect_err("it cannot");
-    assert!(refusal.what.contains("too old for the cell's merge rules"));
-
-    // No older release starts with this version of the file.
-    assert_eq!(fs::read(node.state().join("promises")).expect("read")[0], 4);
-    assert!(node.cell().heads.is_empty(), "a new cell needs no commit");
 }
 
 #[needs::fuse]

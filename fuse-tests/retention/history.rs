@@ -216,7 +216,7 @@ fn snapshots_restore_and_older_states_name_the_policy() {
     commit(&node, "notes", "noon of the third day");
     commit(&node, "notes", "current");
     let node = days_later(node.stop(), 4);
-    let policy = [&ONE_DAY[1..], &["--keep-daily", "4"]].concat();
+    let policy = [&ONE_DAY[2..], &["--keep-daily", "4"]].concat();
     let trial = retention(&node, &[&policy[..], &["--dry-run"]].concat());
     assert!(trial.history.expect("a report").expired_commits >= 3);
     gc(&node);

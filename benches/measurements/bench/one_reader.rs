@@ -67,12 +67,12 @@ fn a_large_file_for_one_reader() {
     };
     write_noise(&from, mib);
     let id = a.cli(&["object", "add", text(&from)]);
-    measure("cellfs get of what was added", &|| {
+    measure("cellfs object get of what was added", &|| {
         b.cli(&["object", "get", &id, text(&to)]);
     });
     run(Command::new("cmp").args([&from, &to]));
     std::fs::remove_file(&to).expect("removed");
-    measure("cellfs get of what is here", &|| {
+    measure("cellfs object get of what is here", &|| {
         b.cli(&["object", "get", &id, text(&to)]);
     });
     std::fs::remove_file(&to).expect("removed");
@@ -81,7 +81,7 @@ fn a_large_file_for_one_reader() {
     seen("shown");
     let sum = run(Command::new("sha256sum").arg(&from));
     let sum = sum.split_whitespace().next().expect("a sum").to_owned();
-    measure("cellfs get of a file of the folder", &|| {
+    measure("cellfs object get of a file of the folder", &|| {
         b.cli(&["object", "get", &sum, text(&to)]);
     });
     std::fs::remove_file(&to).expect("removed");
