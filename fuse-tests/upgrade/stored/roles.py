@@ -16,7 +16,16 @@ from typing import Any
 
 from .archive import numbered_lines
 from .interfaces import list_command_fields
-from .nodes import CENTURY, HttpAnswer, Node, expect, program, run, wait_for, wait_for_file
+from .nodes import (
+    CENTURY,
+    HttpAnswer,
+    Node,
+    expect,
+    program,
+    run,
+    wait_for,
+    wait_for_file,
+)
 
 ADMIN = Node("admin", 23921)
 WRITER = Node("writer", 23922)
