@@ -135,7 +135,7 @@ fn killed_node_is_exported_whole_from_a_read_only_disk_without_fuse() {
 
     let before = describe(&state);
     let script = r#"mount --bind -o ro "$1" "$2"; mount -t tmpfs none /dev
-        exec "$0" export --json --state "$2" "$3""#;
+        exec "$0" volume export --json --state "$2" "$3""#;
     let mut isolated = Command::new("unshare");
     isolated.arg("-mn").args(shell_words(script)).arg(program());
     isolated.args([&state, &lab.dir("read-only"), &lab.path("out")]);

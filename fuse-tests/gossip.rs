@@ -111,7 +111,7 @@ fn send(lab: &TestCluster, node: &RunningNode, args: &[&str], body: &[u8]) -> Ou
 fn receiver(lab: &TestCluster, node: &RunningNode, name: &str, args: &[&str]) -> BackgroundProcess {
     let mut command = Command::new("sh");
     command
-        .args(["-c", r#"exec "$0" receive --json "$@" 2>&1"#])
+        .args(["-c", r#"exec "$0" gossip receive --json "$@" 2>&1"#])
         .arg(program());
     let receiver = BackgroundProcess::spawn(
         command.args(args).arg("--state").arg(node.state()),
@@ -209,7 +209,7 @@ fn each_running_receiver_prints_each_message_once() {
 #[test]
 fn eval_prints_json_writes_a_page_and_refuses_nonsense() {
     let lab = TestCluster::new();
-    let scenario = "eval gossip --nodes 10 --latency 100ms --loss 5% --kill 30% --partition 1s \
+    let scenario = "gossip eval --nodes 10 --latency 100ms --loss 5% --kill 30% --partition 1s \
                     --churn 20%/min --duration 40s --json --html";
     let json = run(Command::new(program())
         .args(scenario.split(' '))
