@@ -124,7 +124,10 @@ fn clones_of_a_read_only_member_fast_forward_without_its_commits() {
     let a = a.stop();
     let _b = b.stop();
     let clone = cluster.dir("clone");
-    git(&clone, &["clone", "-q", &reader.cli(&["volume", "url"]), "."]);
+    git(
+        &clone,
+        &["clone", "-q", &reader.cli(&["volume", "url"]), "."],
+    );
     assert_eq!(git(&clone, &["ls-files"]), "of-b");
     let a = a.start();
     let is_connected = || {

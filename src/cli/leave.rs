@@ -206,12 +206,13 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
     if cuts_off && !force && io::stdin().is_terminal() {
         require_yes("Leave anyway?", "this node is still a member")?;
     }
-    if force && !is_last {
-        if let Err(failure) = print_losses(state, None) {
-            print_note(format!(
-                "Warning: cannot list the content that is lost: {failure}"
-            ));
-        }
+    if force
+        && !is_last
+        && let Err(failure) = print_losses(state, None)
+    {
+        print_note(format!(
+            "Warning: cannot list the content that is lost: {failure}"
+        ));
     }
 
     if is_last && !force && args.export {

@@ -64,7 +64,7 @@ pub(super) fn add_steps(refusal: CommandError, state: &Path) -> CommandError {
     }
 
     let hint = format!(
-        "the node keeps running. To switch it, close the files in its folders, and run this as the node's user:\n  {}",
+        "the node keeps running. To switch it, close the files in its folders, leave those folders in all shells, and run this as the node's user:\n  {}",
         steps.join("\n  ")
     );
     refusal.hint(hint)

@@ -242,7 +242,7 @@ fn parse_filter(query: &str) -> Result<LfsLockFilter, LfsErrorResponse> {
             b"id" => out.id = Some(value.parse().unwrap_or(0)),
             b"cursor" => out.from = cursor(Some(&value))?,
             b"limit" => {
-                out.limit = Some(value.parse().map_err(|_| unprocessable("invalid limit"))?)
+                out.limit = Some(value.parse().map_err(|_| unprocessable("invalid limit"))?);
             }
             _ => {}
         }

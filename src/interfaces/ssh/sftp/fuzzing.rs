@@ -51,13 +51,20 @@ fn check_attributes(attributes: FileAttributes) -> SftpResult<()> {
 /// Checks one request of each layout, and returns whether the packet is such a request.
 fn check_packet(packet: Bytes) -> SftpResult<bool> {
     match wire::decode_request(packet)? {
-        Packet::SetStat(change) => check_name(&change.path).and(check_attributes(change.attrs))?,
-        Packet::Open(open) => check_name(&open.filename).and(check_attributes(open.attrs))?,
+        Packet::SetStat(change) => {
+            check_name(&change.path)?;
+            check_attributes(change.attrs)?;
+        }
+        Packet::Open(open) => {
+            check_name(&open.filename)?;
+            check_attributes(open.attrs)?;
+        }
         Packet::Read(read) => check_name(read.handle.as_bytes())?,
         Packet::Write(write) => check_name(write.handle.as_bytes())?,
         Packet::Extended(extended) => {
             let (from, to): (SftpString, SftpString) = wire::decode_fields(extended.data)?;
-            check_name(&from).and(check_name(&to))?;
+            check_name(&from)?;
+            check_name(&to)?;
         }
         _ => return Ok(false),
     }
