@@ -176,7 +176,8 @@ async fn version_mismatch_names_both_versions() {
     );
     let text = why.to_string();
     assert!(
-        text.contains(&format!("version {PROTOCOL_VERSION}")) && text.contains("version 7"),
+        text.contains(&format!("protocol {PROTOCOL_VERSION}"))
+            && text.contains("speaks 7; upgrade cellfs there"),
         "{text}"
     );
     let host = a.info_server().await.to_string();
@@ -207,7 +208,10 @@ async fn version_mismatch_names_both_versions() {
         theirs: PROTOCOL_VERSION + 1,
         ours: PROTOCOL_VERSION,
     };
-    assert_eq!(a.peers.refusals().get(&c.id()), Some(&mirrored));
+    until("named", || {
+        a.peers.refusals().get(&c.id()) == Some(&mirrored)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
