@@ -61,8 +61,9 @@ impl TestMember {
         let ticket = ticket.unwrap().to_string();
         let cell = CellMembership::join_with_ticket(&config, &ticket).await;
         let joiner = Self::start(dir, config, cell.unwrap(), handler).await;
-        // Gossip has crossed the link, so both ends have registered it.
-        let knows = |a: &PeerNetwork, b: &PeerNetwork| a.has_state(b.node());
+        // A third member can pass the state on before the link is up.
+        let knows =
+            |a: &PeerNetwork, b: &PeerNetwork| a.has_state(b.node()) && a.is_connected(b.node());
         wait_until("a link", || {
             knows(host, &joiner.peers) && knows(&joiner.peers, host)
         })
