@@ -19,7 +19,9 @@ fn start_with_equal_copy(lab: &TestCluster, script: &str) -> RunningNode {
     sh(&setup.dir, "find . -exec touch -h -d '1 week ago' {} +");
     sh(&lab.path(""), "cp -a n1.mnt copy");
     let node = setup.start();
-    sh(&lab.path(""), "cp -a copy/. n1.mnt");
+    // `cp` goes by inode numbers, and could write a file before the rules that ignore it.
+    let in_order_of_names = "tar -C copy --format=posix --sort=name -c . | tar -C n1.mnt -x";
+    sh(&lab.path(""), in_order_of_names);
     node.wait_committed();
     node
 }
