@@ -38,14 +38,29 @@ fn measure_machine() -> u64 {
         u64::try_from(i128::from(info.totalram) * i128::from(info.mem_unit)).unwrap_or(u64::MAX);
 
     let groups = read_text("/proc/self/cgroup").unwrap_or_default();
-    let mut group = groups.lines().find_map(|line| line.strip_prefix("0::"));
-    while let Some(path) = group {
-        let limit = read_text(&format!("/sys/fs/cgroup{path}/memory.max"));
-        let limit = limit.and_then(|text| text.trim().parse().ok());
+    for file in list_limit_files(&groups) {
+        let limit = read_text(&file).and_then(|text| text.trim().parse().ok());
         lowest = lowest.min(limit.unwrap_or(u64::MAX));
-        group = path.rsplit_once('/').map(|(parent, _)| parent);
     }
     lowest
+}
+
+/// Lists the files with the memory limits of a process's control groups, and of all groups above them.
+fn list_limit_files(groups: &str) -> Vec<String> {
+    let mut files = Vec::new();
+    for line in groups.lines() {
+        let (mount, file, path) = match *Vec::from_iter(line.splitn(3, ':')) {
+            ["0", "", path] => ("", "memory.max", path),
+            [_, "memory", path] => ("/memory", "memory.limit_in_bytes", path),
+            _ => continue,
+        };
+        let mut group = Some(path.trim_end_matches('/'));
+        while let Some(path) = group {
+            files.push(format!("/sys/fs/cgroup{mount}{path}/{file}"));
+            group = path.rsplit_once('/').map(|(parent, _)| parent);
+        }
+    }
+    files
 }
 
 /// Returns the bytes that the node may use. The limits of a running process can change.
@@ -180,5 +195,20 @@ impl<const MIB: u64> WorkQueue<MIB> {
         let shares = u32::try_from(u64::from(QUEUE_SHARES) / at_once).unwrap_or(1);
         let turn = self.0.clone().acquire_many_owned(shares).await;
         turn.expect("the queue is never closed")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_versions_of_control_groups_limit_the_memory() {
+        let files = [
+            "/sys/fs/cgroup/memory/box/memory.limit_in_bytes",
+            "/sys/fs/cgroup/memory/memory.limit_in_bytes",
+            "/sys/fs/cgroup/memory.max",
+        ];
+        assert_eq!(list_limit_files("5:cpu:/box\n4:memory:/box\n0::/\n"), files);
     }
 }
