@@ -62,6 +62,26 @@ fn an_incremental_backup_takes_the_changes_that_arrive_late() {
     assert_eq!(read_time().unwrap(), before);
 }
 
+#[needs::fuse]
+#[test]
+fn a_late_change_outlasts_a_kill_just_after_the_first_start() {
+    let lab = TestCluster::new();
+    let [desk, laptop]: [_; 2] = lab.cell(2).try_into().expect("two");
+    sh(laptop.dir(), "mkdir d; echo old >d/notes");
+    desk.wait_for("d/notes", "old\n");
+    laptop.cli(&["node", "pause"]);
+    laptop.write("d/notes", "new\n");
+    laptop.wait_committed();
+    // A commit that arrives within a second counts from the time at which it was made.
+    std::thread::sleep(Duration::from_millis(1100));
+    fs::write(lab.path("mark"), "").unwrap();
+
+    laptop.cli(&["node", "resume"]);
+    laptop.cli(&["sync"]);
+    let desk = desk.kill().start();
+    assert_changed_after_mark(&lab, &desk);
+}
+
 /// Returns two nodes, of which the first holds a repository back. The cluster's file `mark` is newer than that hold.
 fn hold_repository(lab: &TestCluster) -> [RunningNode; 2] {
     let [desk, laptop]: [_; 2] = lab.cell(2).try_into().expect("two");
@@ -109,6 +129,20 @@ fn a_change_that_has_waited_for_a_large_file_counts_from_its_appearance() {
     desk.wait_for("d/notes", "new\n");
     assert_changed_after_mark(&lab, &desk);
     assert_changed_after_mark(&lab, &desk.stop().start());
+}
+
+#[needs::fuse]
+#[test]
+fn a_hold_that_ends_under_a_wrong_clock_leaves_no_change_time_in_the_future() {
+    let lab = TestCluster::new();
+    let [desk, _laptop] = hold_repository(&lab);
+    let desk = desk.stop().clock_ahead("+2d").start();
+    desk.cli(&["node", "rate", "--download", "none"]);
+    desk.wait_for("d/notes", "new\n");
+
+    let desk = desk.stop().under::<&str>([]).start();
+    let find = "find d/notes -newerct '1 hour'";
+    assert_eq!(sh(desk.dir(), find), "");
 }
 
 #[needs::fuse]

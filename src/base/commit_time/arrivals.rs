@@ -131,6 +131,12 @@ impl ArrivalLog {
         dot.seq <= self.last_seq(dot.branch)
     }
 
+    /// Returns whether the log has an entry for any commit.
+    #[must_use]
+    pub fn has_commits(&self) -> bool {
+        !self.branches.is_empty()
+    }
+
     fn last_seq(&self, branch: BranchId) -> u64 {
         let last = self.branches.get(&branch).and_then(|all| all.last());
         last.map_or(0, |at| self.entries[*at].last.seq)

@@ -114,7 +114,8 @@ impl InodeTable {
             } else {
                 clock::now_ms()
             };
-            let shown_ms = self.late_commits.shown_ms(stamp.dot()).unwrap_or(0);
+            let correct = |ms| times.read(|log| log.correct_reading(ms, clock::now_ms()));
+            let shown_ms = self.late_commits.shown_ms(stamp.dot()).map_or(0, correct);
             let changed = i64::try_from(arrived_ms.max(shown_ms).saturating_mul(1_000_000));
             latest = latest.max(changed.unwrap_or(i64::MAX));
         }

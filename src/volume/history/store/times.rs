@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use cellfs_base::clock;
-use cellfs_base::commit_time::{ArrivingCommit, CommitTimes};
+use cellfs_base::commit_time::{ArrivalLog, ArrivingCommit, CommitTimes};
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
@@ -100,8 +100,14 @@ impl VolumeStore {
             Vec::new()
         });
         let is_catching_up = self.arrivals.opened.elapsed() < CATCH_UP_TIME;
+        let is_first = !times.read(ArrivalLog::has_commits);
         times.update(|log| log.record(&commits, &view.seen(), clock::now_ms(), is_catching_up));
         *observed = view.head_ids();
+
+        // An empty log takes all commits for inherited ones, so a crash must not leave it empty.
+        if is_first && let Err(error) = self.repo.save_commit_times() {
+            tracing::warn!(volume = %self.name, %error, "cannot save the times of commits");
+        }
     }
 
     /// Returns the commits of a view that have no time yet, in ascending stamp order.
