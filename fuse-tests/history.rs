@@ -637,7 +637,7 @@ fn the_previous_version_precedes_a_save_that_removes_its_file() {
 }
 
 /// Runs each script in the folder, and commits it.
-fn commit_each(node: &RunningNode, scripts: &[&str]) {
+pub(crate) fn commit_each(node: &RunningNode, scripts: &[&str]) {
     for script in scripts {
         harness::shell::sh(node.dir(), script);
         node.cli(&["sync"]);
@@ -684,22 +684,6 @@ fn restore_takes_several_paths_and_goes_on_after_a_failure() {
     let report = json(&node, &["restore", "a", "b", "--volume", "cell"]);
     assert_eq!(report["restored"][1]["path"], "b", "{report}");
     assert_eq!([node.read("a"), node.read("b")], ["1\n", "1\n"]);
-}
-
-#[needs::fuse]
-#[test]
-fn a_time_of_day_is_a_local_time() {
-    let lab = TestCluster::new();
-    let node = lab.first("n1");
-    commit_each(&node, &["echo 1 >a"]);
-    // Both pauses put a whole second between a commit and the time that is named.
-    let script = format!(
-        "export TZ=EAST-5:30; sleep 1.1; then=$(date +%T); sleep 1.1; echo 2 >a; {} restore a --at $then --state {}",
-        harness::program().display(),
-        node.state().display()
-    );
-    harness::shell::sh(node.dir(), &script);
-    assert_eq!(node.read("a"), "1\n");
 }
 
 #[needs::fuse]

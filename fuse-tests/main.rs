@@ -93,6 +93,7 @@ mod texts;
 mod trash;
 mod trouble;
 mod two_nodes;
+mod typed_values;
 mod undo;
 mod upgrade;
 mod volumes;

@@ -175,7 +175,7 @@ fn a_second_mount_is_attached_and_umount_detaches() {
 fn invite_and_url_print_a_single_value() {
     let home = CliFixture::new();
     home.ok(&["serve", "--listen", "127.0.0.1:9"]);
-    let ticket = home.ok(&["invite", "--uses", "3", "--expires", "10m"]);
+    let ticket = home.ok(&["invite", "--uses", "3", "--expires", "10min"]);
     assert_eq!(ticket, "TICKET-3-600\n");
     assert_eq!(
         home.ok(&["volume", "url"]),

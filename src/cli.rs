@@ -64,6 +64,7 @@ mod start;
 mod start_flags;
 mod startup_screen;
 mod status;
+mod times;
 mod tokens;
 mod traffic;
 mod umount;
@@ -339,9 +340,10 @@ fn fail_with_last(mut failures: Vec<CommandError>) -> CommandResult<()> {
 fn print_error(failure: &CommandError) -> CommandExitCode {
     if failure.code != CommandExitCode::BrokenPipe && !failure.what.is_empty() {
         let mut err = std::io::stderr().lock();
-        let what = hints::address(&failure.what);
+        let render = |text: &str| output::sanitize_lines(&hints::address(text));
+        let what = render(&failure.what);
         let _ = writeln!(err, "{} {what}", Tone::Bad.for_stderr("Error:"));
-        if let Some(hint) = failure.hint.as_deref().map(hints::address) {
+        if let Some(hint) = failure.hint.as_deref().map(render) {
             let _ = writeln!(err, "{} {hint}", Tone::Notice.for_stderr("Hint:"));
         }
     }
@@ -361,7 +363,7 @@ fn print_clap_message(e: &clap::Error) -> CommandResult<()> {
         };
         let reworded = text.strip_prefix("error: ").map(|t| format!("Error: {t}"));
         let text = reworded.unwrap_or(text);
-        let _ = write!(std::io::stderr(), "{text}");
+        let _ = write!(std::io::stderr(), "{}", output::sanitize_lines(&text));
         Err(CommandError::usage(""))
     } else {
         let _ = write!(std::io::stdout(), "{text}");

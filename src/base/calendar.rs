@@ -1,7 +1,12 @@
-//! Parses and formats human-readable dates and times. The default time zone is UTC.
+//! Parses and formats human-readable dates and times.
+//!
+//! [`parse`] reads a time without a zone as UTC, so that it means the same on every node. The command line first
+//! completes such a time with [`typed`].
+
+pub mod typed;
 
 use jiff::Timestamp;
-use jiff::civil::{Date, DateTime, Time};
+use jiff::civil::DateTime;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::{Offset, TimeZone};
 
@@ -38,33 +43,6 @@ fn format_in(seconds: i64, zone: &TimeZone) -> String {
         }
         _ => format_utc(seconds),
     }
-}
-
-/// Returns whether a text is an absolute time that names no zone, and so means UTC.
-#[must_use]
-pub fn lacks_zone(text: &str) -> bool {
-    let text = text.trim();
-    parse_absolute(text).is_some()
-        && (text.len() == 10 || parse_absolute(&format!("{text}Z")).is_some())
-}
-
-/// Completes `14:30` or `14:30:05` to the last such local time that has begun by `now_s`, in a form that [`parse`] reads.
-#[must_use]
-pub fn complete_time_of_day(text: &str, now_s: i64) -> Option<String> {
-    complete_in(text, now_s, &TimeZone::system())
-}
-
-fn complete_in(text: &str, now_s: i64, zone: &TimeZone) -> Option<String> {
-    let (time, format) = ["%H:%M", "%H:%M:%S"]
-        .into_iter()
-        .find_map(|format| Some((Time::strptime(format, text).ok()?, format)))?;
-    let now = Timestamp::from_second(now_s)
-        .ok()?
-        .to_zoned_datetime(zone.clone());
-    let on = |date: Date| date.to_datetime(time).to_zoned_datetime(zone.clone()).ok();
-    let today = on(now.date()).filter(|today| *today <= now);
-    let last = today.or_else(|| on(now.date().yesterday().ok()?))?;
-    Some(last.strftime(&format!("%FT{format}%:z")).to_string())
 }
 
 /// Parses an absolute time: `2026-11-21` names a day, and `2026-11-21T10:00` a minute. Defaults to UTC.
@@ -140,26 +118,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_of_day_is_the_last_local_one() {
-        let now_s = parse("2026-11-21T10:00:30+01:00", 0).unwrap().first_ms / 1000;
-        let zone = TimeZone::fixed(Offset::constant(1));
-        for (text, expected) in [
-            ("9:05", Some("2026-11-21T09:05+01:00")),
-            ("10:00", Some("2026-11-21T10:00+01:00")),
-            ("10:00:31", Some("2026-11-20T10:00:31+01:00")),
-            ("24:00", None),
-            ("10", None),
-            ("10:00pm", None),
-        ] {
-            assert_eq!(
-                complete_in(text, now_s, &zone).as_deref(),
-                expected,
-                "{text}"
-            );
-        }
-    }
-
-    #[test]
     fn formatting_matches_the_date_command() {
         assert_eq!(format_utc(0), "1970-01-01 00:00:00Z");
         assert_eq!(format_utc(951_827_696), "2000-02-29 12:34:56Z");
@@ -193,7 +151,6 @@ mod tests {
                 parse(text, 0).map(|period| period.first_ms),
                 Some(seconds * 1000)
             );
-            assert!(!lacks_zone(text) && lacks_zone(&text[..16]) && lacks_zone(&text[..10]));
         }
         assert_eq!(format_in(i64::MAX, &zone), format_utc(i64::MAX));
     }

@@ -14,12 +14,24 @@ pub fn parse(text: &str) -> Result<u64, &'static str> {
     check_bounds(parse_unbounded(text)?)
 }
 
-/// Like [`parse`], but also takes the months and years of [`parse_period`].
+/// Like [`parse`], but also takes the months and years of [`parse_period`], and refuses an `m` that could be either.
 ///
 /// # Errors
 /// Says what is wrong with the text.
 pub fn parse_lifetime(text: &str) -> Result<u64, &'static str> {
+    require_one_reading(text)?;
     check_bounds(parse_unbounded(text).or_else(|why| parse_period(text).map_err(|_| why))?)
+}
+
+/// Refuses an age or a lifetime whose `m` could mean months. Beside hours or seconds, it can only mean minutes.
+pub(crate) fn require_one_reading(text: &str) -> Result<(), &'static str> {
+    let text = text.to_lowercase();
+    let mut units = text.split(|letter: char| !letter.is_alphabetic());
+    let has_m = units.clone().any(|unit| unit == "m");
+    if has_m && !units.any(|unit| matches!(unit_seconds(unit), Ok(1 | 3_600))) {
+        return Err("m could mean minutes or months; write min for minutes, or 30d for a month");
+    }
+    Ok(())
 }
 
 fn check_bounds(seconds: u64) -> Result<u64, &'static str> {
@@ -103,7 +115,11 @@ mod tests {
 
     #[test]
     fn a_lifetime_takes_minutes_as_well_as_years() {
-        assert_eq!(parse_lifetime("10m"), Ok(600));
+        assert_eq!(parse_lifetime("10min"), Ok(600));
+        assert_eq!(parse_lifetime("1h30m"), Ok(5_400));
+        for text in ["10m", "1M", "6 m", "1y6m", "1d 5M"] {
+            assert!(parse_lifetime(text).is_err(), "{text}");
+        }
         assert_eq!(parse_lifetime("1y"), Ok(365 * 86_400));
         assert!(parse_lifetime("11y").is_err() && parse_lifetime("3").is_err());
     }

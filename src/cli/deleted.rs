@@ -15,6 +15,7 @@ use clap::Args;
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{TextTable, format_time, or_text, print_json, print_line, print_note};
 use super::paths::{lexical, quoted};
+use super::times::complete_start;
 use super::volume_paths::{resolve_path, select_volume};
 
 #[derive(Debug, Args)]
@@ -40,7 +41,7 @@ pub(super) fn run(args: &DeletedArgs) -> CommandResult<()> {
     let mut request = DeletedFilesCommand {
         volume: select_volume(&mut client, &args.volume)?,
         below: VolumePath::default(),
-        since: args.since.clone(),
+        since: args.since.as_deref().map(complete_start).transpose()?,
         limit: args.limit,
     };
     if let Some(path) = &args.path {

@@ -18,7 +18,7 @@ use cellfs_interfaces::extraction::{
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{or_text, print_json, print_note, print_raw};
+use super::output::{or_text, print_json, print_line, print_note};
 use super::paths::quoted;
 use super::progress_line::ProgressLine;
 
@@ -55,7 +55,7 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
         print_json(&report)?;
     } else {
         let part = or_text(report.problems.first().map(|_| "a part of "), "");
-        print_raw(format!(
+        print_line(format!(
             "exported {part}volume {} to {}: {}",
             report.volume,
             quoted(&args.dir),

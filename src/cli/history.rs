@@ -5,13 +5,10 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use cellfs_base::commit_time::CLOCK_WARNING_PREFIX;
 use cellfs_base::git_program::install_hint;
-use cellfs_base::{calendar, clock};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::events::commands::DescribeCommitsCommand;
-use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::history::commands::{DiffCommand, EntriesCommand, HistoryScope, LogCommand};
 use cellfs_services::history::entries::reports::{
     HistoryEntry, HistoryEntryKind, HistoryEntryPage,
@@ -25,6 +22,7 @@ use super::output::{
     shows_colours,
 };
 use super::revisions::{find_last_change, is_unknown_state, translate};
+use super::times::{complete_state, warn_of_clocks};
 use super::volume_paths::{resolve_path, select_volume};
 
 /// So many descriptions fit one answer, even with the longest paths.
@@ -172,40 +170,6 @@ impl Drop for ScratchDirGuard {
     }
 }
 
-/// Prints the node's warnings about clocks if one of `revisions` is a time, and says if it is not a local time.
-pub(super) fn warn_of_clocks<'a>(
-    client: &mut ControlClient,
-    revisions: impl IntoIterator<Item = &'a String>,
-) -> CommandResult<()> {
-    const MINUTE_MS: i64 = 60_000;
-    let now_ms = clock::now_ns() / 1_000_000;
-    let mut has_time = false;
-    for text in revisions {
-        let Some(period) = calendar::parse(text, now_ms) else {
-            continue;
-        };
-        has_time = true;
-        // Some commands take the beginning of a day, and others its end.
-        let mut local = format_time(period.last_ms / 1000);
-        if period.last_ms - period.first_ms > MINUTE_MS {
-            local = format!("{} to {local}", format_time(period.first_ms / 1000));
-        }
-        if calendar::lacks_zone(text) && !local.ends_with('Z') {
-            print_note(format!(
-                "Note: {text} has no time zone, so it means UTC, which is {local} here."
-            ));
-        }
-    }
-    if has_time {
-        for warning in client.call(&StatusCommand)?.warnings {
-            if warning.starts_with(CLOCK_WARNING_PREFIX) {
-                print_note(format!("warning: times may be wrong: {warning}"));
-            }
-        }
-    }
-    Ok(())
-}
-
 #[derive(Debug, Args)]
 #[command(override_usage = "cellfs diff [OPTIONS] [FROM [TO]] <PATH>")]
 pub(super) struct DiffArgs {
@@ -224,12 +188,11 @@ pub(super) fn diff(args: &DiffArgs) -> CommandResult<()> {
         .words
         .split_last()
         .ok_or_else(|| CommandError::usage("name a path"))?;
-    let states: Vec<_> = states
-        .iter()
-        .map(|state| state.to_string_lossy().into_owned())
-        .collect();
     let mut client = args.state.connect()?;
     let of = resolve_path(&mut client, path, &args.volume)?;
+    let complete =
+        |state: &PathBuf| complete_state(&mut client, of.volume.as_ref(), &state.to_string_lossy());
+    let states: Vec<_> = states.iter().map(complete).collect::<CommandResult<_>>()?;
     warn_of_clocks(&mut client, &states)?;
     let command = match states.as_slice() {
         [] => find_last_change(&mut client, of)?,

@@ -1,10 +1,12 @@
 //! Logging to standard error. A background node's standard error is `<state>/log`.
 
-use std::io;
+use std::io::{self, Write};
 
 use cellfs_base::config::{LogFormat, NodeOptions};
 use cellfs_control::failure::{CommandError, CommandResult};
 use tracing_subscriber::EnvFilter;
+
+use super::output::sanitize_lines;
 
 /// The consensus library logs an error for each message to an absent voter. A filter that names it overrides this.
 const QUIET_LIBRARIES: &str = "openraft=off";
@@ -17,12 +19,28 @@ pub(super) fn parse_filter(options: &NodeOptions) -> CommandResult<EnvFilter> {
     })
 }
 
+/// Standard error without control characters, because the log names files, and is read on terminals.
+struct PlainStderr;
+
+impl Write for PlainStderr {
+    /// The subscriber writes each event in one piece.
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let text = sanitize_lines(&String::from_utf8_lossy(event));
+        io::stderr().write_all(text.as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Starts logging for this process.
 pub(super) fn start(options: &NodeOptions) -> CommandResult<()> {
     let filter = parse_filter(options)?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(io::stderr)
+        .with_writer(|| PlainStderr)
         // On a full disk, the subscriber would report the error to the same file and panic.
         .log_internal_errors(false)
         .with_ansi(false);

@@ -76,9 +76,9 @@ pub(super) struct InviteArgs {
 }
 
 pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
-    let expires_s = duration::parse(&args.expires).map_err(|why| {
+    let expires_s = duration::parse_lifetime(&args.expires).map_err(|why| {
         CommandError::usage(format!("--expires {}: {why}", args.expires))
-            .hint("for example: --expires 30m, --expires 24h, --expires 7d")
+            .hint("for example: --expires 30min, --expires 24h, --expires 7d")
     })?;
     let mut client = args.state.connect()?;
     if let Some(path) = &args.path {

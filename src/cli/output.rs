@@ -136,7 +136,7 @@ pub(super) fn can_ask() -> bool {
 
 /// Asks on standard error, and returns whether the answer is yes.
 pub(super) fn confirm(question: &str) -> bool {
-    let _ = write!(io::stderr(), "{question} [y/N] ");
+    let _ = write!(io::stderr(), "{} [y/N] ", sanitize_lines(question));
     let mut answer = String::new();
     let _ = io::stdin().read_line(&mut answer);
     let is_yes = matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes");
@@ -226,6 +226,11 @@ pub(super) fn or_text(value: Option<impl Display>, missing: &str) -> String {
 /// Replaces control characters, so untrusted text cannot send terminal escapes.
 pub(super) fn sanitize(text: &str) -> String {
     text.replace(char::is_control, "?")
+}
+
+/// Like [`sanitize`], for a text of several lines.
+pub(super) fn sanitize_lines(text: &str) -> String {
+    text.replace(|letter: char| letter.is_control() && letter != '\n', "?")
 }
 
 pub(super) fn short_id(id: &str) -> String {

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use super::output::{CLEAR_LINE, print_note};
+use super::output::{CLEAR_LINE, print_note, sanitize};
 
 /// The time before the first drawing, and between two drawings.
 pub(super) const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
@@ -33,7 +33,7 @@ impl ProgressLine {
             return;
         }
         if io::stderr().is_terminal() {
-            let _ = write!(io::stderr(), "{CLEAR_LINE}{}", text());
+            let _ = write!(io::stderr(), "{CLEAR_LINE}{}", sanitize(&text()));
             self.is_drawn = true;
         } else if elapsed >= self.log_interval {
             print_note(text());

@@ -13,11 +13,11 @@ use cellfs_services::retention::reports::{
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::history::warn_of_clocks;
 use super::output::{
     TextTable, confirm, format_time, print_json, print_line, print_note, print_omitted, print_raw,
     sanitize, short_id,
 };
+use super::times::{complete_start, complete_state, require_zone, warn_of_clocks};
 use super::volume_paths::resolve_target;
 
 /// The most files for which a hold prints a command of their own.
@@ -78,6 +78,16 @@ pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
         let of = resolve_target(&mut client, path, &args.volume)?;
         request.volume = of.volume;
         request.path = Some(of.path);
+    }
+
+    if let Some(before) = &args.before {
+        require_zone(before, &complete_start(before)?)?;
+    }
+    if let Some(at) = &args.at {
+        require_zone(
+            at,
+            &complete_state(&mut client, request.volume.as_ref(), at)?,
+        )?;
     }
 
     let mut report = client.call(&request)?;
@@ -219,7 +229,8 @@ fn print_unlisted(volume: &str, purge: &ListedPurge) -> CommandResult<()> {
         return Ok(());
     }
     let path = sanitize(&purge.path.for_shell());
-    print_raw(format!("\nThe purge of {path} did not list:"))?;
+    print_line("")?;
+    print_line(format!("The purge of {path} did not list:"))?;
     TextTable::new(&purge.unlisted)
         .column("PATH", |row| match &row.path {
             Some(path) => path.to_string(),

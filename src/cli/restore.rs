@@ -14,10 +14,11 @@ use cellfs_services::volumes::commands::PathRequest;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::history::{print_change, warn_of_clocks};
+use super::history::print_change;
 use super::output::{confirm, print_json_list, print_line, print_note};
 use super::paths::quoted;
 use super::revisions::{is_unknown_state, translate};
+use super::times::{complete_state, warn_of_clocks};
 use super::volume_paths::resolve_target;
 
 const WHOLE_DIRECTORY: &str =
@@ -49,12 +50,15 @@ pub(super) fn run(args: &RestoreArgs) -> CommandResult<()> {
     for path in &args.paths {
         targets.push(resolve_target(&mut client, path, &args.volume)?);
     }
-    warn_of_clocks(&mut client, &args.at)?;
+    let volume = targets.first().and_then(|of| of.volume.as_ref());
+    let complete = |at| complete_state(&mut client, volume, at);
+    let at = args.at.as_deref().map(complete).transpose()?;
+    warn_of_clocks(&mut client, &at)?;
 
     let ([path], [of]) = (args.paths.as_slice(), targets.as_slice()) else {
-        return restore_several(args, &mut client, targets);
+        return restore_several(args, &mut client, targets, at);
     };
-    let done = restore_path(args, &mut client, of.clone(), args.at.clone())?;
+    let done = restore_path(args, &mut client, of.clone(), at)?;
     args.show
         .print(&done, |done| print_restored(args, path, done))?;
     require_complete(&done)
@@ -65,14 +69,15 @@ fn restore_several(
     args: &RestoreArgs,
     client: &mut ControlClient,
     targets: Vec<PathRequest>,
+    mut at: Option<String>,
 ) -> CommandResult<()> {
     // A relative time would move on from one path to the next.
-    let mut at = args.at.clone();
     if let (Some(at), Some(first)) = (&mut at, targets.first()) {
-        *at = client.call(&FixRevisionCommand {
+        let question = FixRevisionCommand {
             volume: first.volume.clone(),
             at: at.clone(),
-        })?;
+        };
+        *at = client.call(&question)?.unwrap_or(question.at);
     }
 
     let mut reports = Vec::new();

@@ -1,8 +1,7 @@
-//! The names of states that only the command line knows: `previous`, and a time of day.
+//! The name of a state that only the command line knows: `previous`.
 //!
 //! A branch or a tag keeps its meaning, so a command translates a name only after the node has refused it.
 
-use cellfs_base::{calendar, clock};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::history::commands::{DiffCommand, LogCommand, RestoreCommand};
@@ -19,7 +18,7 @@ pub(super) fn is_unknown_state(failure: &CommandError) -> bool {
     failure.what.contains(UNKNOWN_STATE)
 }
 
-/// Returns the state of a path that `name` stands for, if it is one of the command line's own names.
+/// Returns the state of a path that `name` stands for, if it is the command line's own name.
 pub(super) fn translate(
     client: &mut ControlClient,
     of: &PathRequest,
@@ -33,12 +32,7 @@ pub(super) fn translate(
             follows_file: change.follows_file,
         }));
     }
-    let time = calendar::complete_time_of_day(name, clock::now_ns() / 1_000_000_000);
-    Ok(time.map(|at| RestoreCommand {
-        of: of.clone(),
-        at,
-        follows_file: false,
-    }))
+    Ok(None)
 }
 
 fn has_change(entry: &LogEntry, word: &str) -> bool {

@@ -19,6 +19,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use cellfs_base::calendar::typed::{self, DayEnd};
 use cellfs_base::config;
 use cellfs_base::descriptors;
 use cellfs_base::id::VolumeName;
@@ -257,7 +258,12 @@ fn plan_extraction(options: &ExtractionOptions<'_>) -> CommandResult<PlannedExtr
     let history = VolumeHistory::new(volume.repo.clone());
     let now = history_tip(&volume.view);
     let snapshot = match options.at {
-        Some(revision) => history.snapshot_at(&now, revision)?,
+        Some(name) if history.is_ref(name)? => history.snapshot_at(&now, name)?,
+        Some(text) => {
+            let meant = typed::complete(text, DayEnd::Last);
+            let meant = meant.map_err(|why| CommandError::usage(format!("{text}: {why}")))?;
+            history.snapshot_at(&now, meant.as_deref().unwrap_or(text))?
+        }
         None => history.current_snapshot(&now),
     };
     let is_past = options.at.is_some();

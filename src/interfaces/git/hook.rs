@@ -181,7 +181,7 @@ fn query_node(mut request: HookRequest) -> CommandResult<HookReply> {
     let (Some(dir), Ok(push)) = (std::env::var_os(ENV_DIR), std::env::var(ENV_PUSH)) else {
         return Err(CommandError::failed(
             "this hook runs only during a push through cellfs: push to the URL printed by `cellfs \
-             url --write`",
+             volume url --write`",
         ));
     };
     request.push = push;

@@ -157,7 +157,7 @@ impl From<HistoryError> for CommandError {
                 f.hint(format!("see when it existed: cellfs log {}", word(path)))
             }
             HistoryError::NoSpec(_) => {
-                f.hint("times are like 2026-11-21T10:00 (UTC) or 10min; commits are in cellfs log")
+                f.hint("times are like 2026-11-21T10:00+01:00 or 10min; commits are in cellfs log")
             }
             HistoryError::Ambiguous { .. } => {
                 f.hint("give more of the commit's id: cellfs log --json")

@@ -95,6 +95,14 @@ impl VolumeHistory {
         }
     }
 
+    /// Returns whether a revision names a branch or a tag, which goes before any other meaning.
+    ///
+    /// # Errors
+    /// Fails if that branch or tag cannot be read.
+    pub fn is_ref(&self, spec: &str) -> HistoryResult<bool> {
+        Ok(self.by_ref(spec)?.is_some())
+    }
+
     /// Returns a snapshot of the current view.
     pub fn current_snapshot(&self, now: &HistoryTip) -> VolumeSnapshot {
         let source = SnapshotSource::Records(now.state);

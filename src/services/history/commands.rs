@@ -160,7 +160,8 @@ command!(RestoreCommand, "restore" => ChangeReport, NO_TIMEOUT, ENDS_WITH_CLIENT
 pub struct PreviewRestoreCommand(pub RestoreCommand);
 command!(PreviewRestoreCommand, "preview-restore" => RestorePreview, NO_TIMEOUT, ENDS_WITH_CLIENT);
 
-/// Replaces a relative time by the moment that it means now. Any other revision stays as it is.
+/// Replaces a relative time by the moment that it means now. Any other revision stays as it is, and a branch
+/// or a tag gets no answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FixRevisionCommand {
     /// The volume. Defaults to the node's volume.
@@ -168,7 +169,7 @@ pub struct FixRevisionCommand {
     /// The revision.
     pub at: String,
 }
-command!(FixRevisionCommand, "fix-revision" => String);
+command!(FixRevisionCommand, "fix-revision" => Option<String>);
 
 /// Brings back the last version of a deleted file or directory: a restore without a revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -244,7 +245,9 @@ impl HistoryService {
         });
         table.add_blocking(self, |this, FixRevisionCommand { volume, at }| {
             let volume = this.volumes.require_received(volume)?;
-            Ok(this.volumes.history(&volume).fix_relative_time(&at)?)
+            let history = this.volumes.history(&volume);
+            let fixed = (!history.is_ref(&at)?).then(|| history.fix_relative_time(&at));
+            Ok(fixed.transpose()?)
         });
         table.add_blocking(self, |this, KeepBothCommand(of)| {
             this.members.refuse_if_read_only()?;

@@ -40,9 +40,6 @@ use crate::volumes::content_disk::ContentDisk;
 /// How often a node whose commits wait for room asks the members for new purges.
 const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The easternmost time zone is so far ahead of UTC.
-const ZONE_OFFSET_MS_MAX: i64 = 14 * 3_600_000;
-
 /// Plans, checks and records purges.
 pub(crate) struct PurgeService {
     pub(crate) members: Arc<MemberService>,
@@ -129,17 +126,9 @@ fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) -> CommandResult<()
 fn parse_limit(text: &str, now_ms: i64) -> CommandResult<u64> {
     let Some(period) = calendar::parse(text, now_ms) else {
         return Err(CommandError::usage(format!("{text:?} is not a time"))
-            .hint("times are like 2026-11-21T10:00 (UTC) or 10min"));
+            .hint("times are like 2026-11-21T10:00Z or 10min"));
     };
 
-    // East of Greenwich, a recent local time reads as a future one, which would select every version.
-    let ahead_ms = period.first_ms.saturating_sub(now_ms);
-    if (1..=ZONE_OFFSET_MS_MAX).contains(&ahead_ms) && calendar::lacks_zone(text) {
-        let what = format!("{text:?} is in the future, because a time without a zone means UTC");
-        return Err(CommandError::usage(what).hint(
-            "add your zone, as in 2026-11-21T10:00+09:00; --before 0s selects all earlier versions",
-        ));
-    }
     Ok(u64::try_from(period.first_ms).unwrap_or(0))
 }
 
@@ -342,20 +331,6 @@ impl PurgeService {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_limit_that_may_be_a_local_time_is_refused_if_it_lies_in_the_future() {
-        let now_ms = calendar::parse("2027-01-08T20:00Z", 0).unwrap().first_ms;
-        for (text, is_taken) in [
-            ("2027-01-08T20:00", true),
-            ("2027-01-08T20:01", false),
-            ("2027-01-09", false),
-            ("2027-01-08T21:00Z", true),
-            ("2027-01-10", true),
-        ] {
-            assert_eq!(parse_limit(text, now_ms).is_ok(), is_taken, "{text}");
-        }
-    }
 
     #[test]
     fn long_list_of_paths_names_directories_and_omits_nothing() {
