@@ -171,7 +171,7 @@ impl WebGateway {
         if key.starts_with(SECRET_PREFIX) {
             return Ok(match guest::admit(self, key, request.headers(), fields) {
                 Ok(visit) => routes::answer(visit, page, request, peer).await,
-                Err(refusal) => guest::turn_away(refusal, layout::ended_link),
+                Err(refusal) => guest::turn_away(key, refusal, layout::ended_link),
             });
         }
 

@@ -16,12 +16,21 @@ use hyper::header::CONTENT_TYPE;
 
 use super::{NodeEndpoints, ResponseBody};
 
+/// Marks a response that already depends on the credentials with which it was authorized.
+#[derive(Clone, Copy)]
+struct GuardMark;
+
 /// Makes a successful response depend on `token` for as long as the body is being sent.
 pub(super) fn guard(
     response: Response<ResponseBody>,
     token: Option<String>,
     endpoints: &Arc<dyn NodeEndpoints>,
 ) -> Response<ResponseBody> {
+    // A page or a link has its own credentials. The header then holds a password of the link, or of a proxy.
+    if response.extensions().get::<GuardMark>().is_some() {
+        return response;
+    }
+
     // The hooks of a push check the token, and the client must learn their verdict.
     let media_type = response.headers().get(CONTENT_TYPE);
     let is_push = media_type.is_some_and(|t| t == "application/x-git-receive-pack-result");
@@ -32,11 +41,12 @@ pub(super) fn guard(
     send_while(response, move || endpoints.access(&token).is_some())
 }
 
-/// Breaks a response off as soon as `is_valid` returns false.
+/// Breaks a response off as soon as `is_valid` returns false. The request's `Authorization` then has no say.
 pub fn send_while(
-    response: Response<ResponseBody>,
+    mut response: Response<ResponseBody>,
     is_valid: impl Fn() -> bool + Send + 'static,
 ) -> Response<ResponseBody> {
+    response.extensions_mut().insert(GuardMark);
     response.map(|body| {
         let revocable = RevocableBody {
             is_first_unchecked: body.size_hint().exact().is_some(),

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use cellfs_base::tasks;
 use cellfs_services::files::{GuestEntry, UploadSource};
 use cellfs_services::tokens::links::LINK_PREFIX;
+use cellfs_services::tokens::named::hash_secret;
 use cellfs_services::tokens::passwords::LinkRefusal;
 use futures::future::BoxFuture;
 use hyper::body::{Body, Incoming};
@@ -28,7 +29,6 @@ use crate::http::{self, HttpPeer, ResponseBody, decode_escapes, drain_body, next
 
 /// Stands for the secret of a link that has ended, and is that of no token.
 const ENDED_KEY: &str = "cellfs_ended";
-const PASSWORD_CHALLENGE: &str = "Basic realm=\"cellfs link\", charset=\"UTF-8\"";
 
 /// Returns the request of a guest, if the secret is that of a valid link, and the headers have its password.
 pub(super) fn admit(
@@ -47,8 +47,15 @@ pub(super) fn admit(
     Ok(PageRequest::new(gateway.clone(), session, grant, fields))
 }
 
+/// A browser keeps one password for each realm, so each link has a realm of its own.
+fn format_challenge(secret: &str) -> String {
+    let link = data_encoding::HEXLOWER.encode(&hash_secret(secret)[..4]);
+    format!("Basic realm=\"cellfs link {link}\", charset=\"UTF-8\"")
+}
+
 /// Answers a guest who is not admitted. `render` makes a page or a text of the reason.
 pub(super) fn turn_away(
+    secret: &str,
     refusal: LinkRefusal,
     render: impl FnOnce(&PageError) -> Response<ResponseBody>,
 ) -> Response<ResponseBody> {
@@ -65,7 +72,7 @@ pub(super) fn turn_away(
                 "this link needs the right password",
             );
             let mut response = render(&error.hint("any user name will do. A browser asks again when you reload, and curl needs `-u guest`"));
-            http::set_header(&mut response, header::WWW_AUTHENTICATE, PASSWORD_CHALLENGE);
+            http::set_header(&mut response, header::WWW_AUTHENTICATE, format_challenge(secret));
             response
         }
         LinkRefusal::TooManyGuesses(wait) => {
@@ -109,7 +116,7 @@ pub(super) async fn serve_link(
         Err(LinkRefusal::Invalid) if is_browser => {
             return layout::redirect(format!("{upwards}{ENDED_KEY}/"));
         }
-        Err(refusal) => return turn_away(refusal, refuse),
+        Err(refusal) => return turn_away(secret, refusal, refuse),
     };
     // Chat programs and mail servers add parameters of their own, so only this one is looked at.
     if FormFields::parse(sent.uri().query().unwrap_or_default().as_bytes()).has("at") {
