@@ -136,11 +136,10 @@ impl AccessGrant {
     /// # Errors
     /// Returns the refusal, which is the same whether or not the volume exists.
     pub fn require_whole_volume(&self, volume: &VolumeName) -> Result<(), String> {
-        self.require_history()?;
         let why = if self.covers(volume, &self.path) {
             if self.path.is_root() {
-                return Ok(());
-            }
+ return self.require_history();
+ }
             "this token is confined to a path, but a commit covers the whole tree: use \
                  /v1/files, or run `cellfs token create NAME` without --path"
         } else {

@@ -50,9 +50,12 @@ pub(super) struct NewTokenArgs {
     /// Confine the token to this file or directory: from the root of the volume, or a path in a mounted folder
     #[arg(long, default_value = "/")]
     path: OsString,
-    /// Show only the current files: no history, git, events or objects
+    /// Show only the current files: no history, git, events or objects. A token with --path does so by default
     #[arg(long)]
     present_only: bool,
+    /// Let a token with --path also read events, old versions and deleted files, even those from before its creation
+    #[arg(long, conflicts_with = "present_only")]
+    history: bool,
     /// Lifetime of the token: 10min, 24h, 30d, never
     #[arg(long, value_name = "DURATION", default_value = "never")]
     expires: String,
@@ -94,7 +97,7 @@ impl NewTokenArgs {
             all_volumes: self.all_volumes,
             path,
             expires_s: parse_lifetime(&self.expires)?,
-            present_only: self.present_only,
+            present_only: (self.present_only || self.history).then_some(self.present_only),
         })
     }
 }
@@ -157,7 +160,7 @@ fn revoke(name: String, show: &OutputArgs) -> CommandResult<()> {
     let consequence = "they accept the token until they reconnect";
     note_members(&response.unreached, consequence);
     if !response.own_tokens.is_empty() {
-        print_note("The node has made a new token in its place, which `cellfs volume url` prints.");
+        print_note("That ends the addresses of all volumes with these rights. `cellfs volume url` prints new ones.");
     }
     let report = json!({ "name": name, "unreached": response.unreached });
     show.print(&report, |_| print_line(format!("revoked {name}")))
@@ -217,7 +220,7 @@ fn list(show: &OutputArgs) -> CommandResult<()> {
         .print()?;
     if has_own {
         print_note(
-            "url:read and url:write are the tokens of `cellfs volume url`, and work only on this node.",
+            "url:read and url:write stand for all addresses from `cellfs volume url`. Each opens one volume, on this node.",
         );
     }
     if !has_named {

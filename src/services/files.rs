@@ -125,7 +125,7 @@ impl Files {
     pub fn check_history(&self, credentials: &ClientCredentials) -> FilesResult<()> {
         let grant = self.authorize(credentials, AccessRights::Read)?;
         grant.require_history().map_err(|why| {
-            let hint = "ask for a token from `cellfs token create NAME`, without --present-only";
+            let hint = "ask for a token from `cellfs token create NAME --history`";
             CommandError::refused(why).hint(hint).into()
         })
     }

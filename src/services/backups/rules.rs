@@ -209,7 +209,11 @@ fn describe_token(token: &TokenSummary) -> CellRule {
             quote(name)
         ));
         words.extend((!token.path.is_root()).then(|| format!("--path {path}")));
-        words.extend(terms.present_only.then(|| "--present-only".to_owned()));
+        match (token.path.is_root(), terms.present_only) {
+            (true, true) => words.push("--present-only".to_owned()),
+            (false, false) => words.push("--history".to_owned()),
+            _ => {}
+        }
     }
 
     let lifetime = token.expires.map(|end| end.abs_diff(token.created));

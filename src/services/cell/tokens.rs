@@ -1,6 +1,6 @@
 //! Decides what a token permits.
 //!
-//! The named tokens of the cell come from the settings. The two tokens of `cellfs volume url` are the node's
+//! The named tokens of the cell come from the settings. The tokens of `cellfs volume url` derive from the node's
 //! [`own`]. An SSH key stands in for the token that it is attached to.
 
 mod address;
@@ -95,18 +95,21 @@ impl TokenService {
     /// Returns what a token permits now, or `None` if the token is not valid. Does not block. A
     /// request that takes long asks again before it changes anything.
     pub fn authorize(&self, token: &str) -> Option<AccessGrant> {
-        let hash = hash_secret(token);
-        let mut grant = match self.secrets.own.find(&hash) {
-            Some(own) => AccessGrant::unscoped(&self.options.name, self.rights_of(own)),
+        let mut grant = match self.secrets.own.find(token) {
+            Some((own, volume)) => AccessGrant {
+                volume,
+                ..AccessGrant::unscoped(&self.options.name, self.rights_of(own))
+            },
             None => match self.verify_credential(token) {
                 Some(secret) if secret.starts_with(SECRET_PREFIX) => {
                     self.find_named(&hash_secret(secret), |link| link.grant.clone())?
                 }
                 Some(fingerprint) => self.authorize_key(fingerprint)?,
-                None => self.authorize_named(&hash)?,
+                None => self.authorize_named(&hash_secret(token))?,
             },
         };
-        if self.is_of_removed_volume(&grant) {
+        // The holder of an address learns from the gateway that its volume was removed.
+        if grant.is_named && self.is_of_removed_volume(&grant) {
             return None;
         }
         // The node's own tokens and the keys in its settings have no record.

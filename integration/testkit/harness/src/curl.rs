@@ -5,6 +5,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::RunningNode;
+use cellfs_services::tokens::own::OwnToken;
 use serde_json::Value;
 
 /// curl with the address of a node and a token.
@@ -24,18 +25,17 @@ pub struct CurlReply {
 }
 
 impl CurlClient {
-    /// Returns a client with the node's own write token.
+    /// Returns a client with the node's own write token, which covers all volumes.
     pub fn writer(node: &RunningNode) -> Self {
-        Self::from_url(node, &node.url("cell"))
+        Self::with_token(node, node.own_token(OwnToken::Write))
     }
 
-    /// Returns a client with the node's own read token.
+    /// Returns a client with the node's own read token, which covers all volumes.
     pub fn reader(node: &RunningNode) -> Self {
-        Self::from_url(node, &node.cli(&["volume", "url"]))
+        Self::with_token(node, node.own_token(OwnToken::Read))
     }
 
-    fn from_url(node: &RunningNode, url: &str) -> Self {
-        let token = url.split(['@', ':']).nth(2).expect("a token").to_owned();
+    fn with_token(node: &RunningNode, token: String) -> Self {
         Self {
             prefix: Vec::new(),
             address: node.status().listen,

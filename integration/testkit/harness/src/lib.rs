@@ -612,6 +612,13 @@ impl RunningNode {
         self.cli(&["volume", "url", "--write", "--volume", volume])
     }
 
+    /// Returns one of the node's own tokens, which no command prints.
+    fn own_token(&self, token: cellfs_services::tokens::own::OwnToken) -> String {
+        let text = std::fs::read_to_string(self.state().join("tokens")).expect("the tokens");
+        let line = text.lines().nth(token as usize);
+        line.expect("two tokens").to_owned()
+    }
+
     pub fn status(&self) -> NodeStatus {
         status(&self.setup.state)
     }

@@ -39,7 +39,8 @@ pub(crate) async fn show(request: &PageRequest) -> PageResult<PageView> {
                     option value="365d" { "1 year" } option value="" selected { "No limit" }
                 } }
             }
-            label.check { input type="checkbox" name="present-only"; "Show only the current files: no earlier versions, and no git" }
+            label.check { input type="checkbox" name="history"; "Below a directory, also show earlier versions and deleted files" }
+            label.check { input type="checkbox" name="present-only"; "In a whole volume too, show only the current files: no earlier versions, and no git" }
             div.actions { button.primary { "Create the token" } }
         }
         section #tokens.card data-live {
@@ -92,6 +93,7 @@ pub(crate) async fn create(request: &PageRequest) -> PageResult<ActionOutcome> {
         .iter()
         .find(|(_, value, ..)| value.as_bytes() == request.fields.bytes("rights"));
     let all_volumes = request.fields.bytes("volume") == b"*";
+    let present_only = request.fields.has("present-only");
     let created = request.run(NewTokenCommand {
         name: request.required("name")?,
         rights: rights
@@ -102,7 +104,7 @@ pub(crate) async fn create(request: &PageRequest) -> PageResult<ActionOutcome> {
         // An empty path must not widen the token to the whole volume.
         path: VolumePath::new(request.required("path")?.as_bytes()).map_err(PageError::invalid)?,
         expires_s: request.parsed("expires", "validity", duration::parse)?,
-        present_only: request.fields.has("present-only"),
+        present_only: (present_only || request.fields.has("history")).then_some(present_only),
     });
     let created = created.await?;
     let message = html! {

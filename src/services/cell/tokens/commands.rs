@@ -52,9 +52,9 @@ pub struct NewTokenCommand {
     pub path: VolumePath,
     /// The lifetime in seconds, or `None` for no limit.
     pub expires_s: Option<u64>,
-    /// Whether the token shows only the present.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub present_only: bool,
+    /// Whether the token shows only the present. By default, a token with a path does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub present_only: Option<bool>,
 }
 command!(NewTokenCommand, "token create" => TokenResponse);
 
@@ -141,7 +141,7 @@ impl TokenService {
         });
         table.add(self, |this, command: NewTokenCommand| async move {
             let terms = TokenTerms {
-                present_only: command.present_only,
+                present_only: command.present_only.unwrap_or_else(|| !command.path.is_root()),
                 ..TokenTerms::default()
             };
             let secret = format_secret(&random_bytes()?);
@@ -162,12 +162,8 @@ impl TokenService {
                 this.members.require_writer()?;
             }
             let volume = command.volume.unwrap_or_else(|| this.volumes.default_id());
-            let host = command.host.as_deref();
-            if command.write {
-                this.url_with_token(&volume, &this.own_secret(OwnToken::Write), host)
-            } else {
-                this.read_url(&volume, host)
-            }
+            let own = if command.write { OwnToken::Write } else { OwnToken::Read };
+            this.url_with_token(&volume, own, command.host.as_deref())
         });
     }
 
@@ -349,15 +345,19 @@ impl TokenService {
 
     /// Returns the URL with which git clients can read a volume.
     pub fn read_url(&self, volume: &VolumeName, host: Option<&str>) -> CommandResult<String> {
-        self.url_with_token(volume, &self.own_secret(OwnToken::Read), host)
+        self.url_with_token(volume, OwnToken::Read, host)
     }
 
     fn url_with_token(
         &self,
         volume: &VolumeName,
-        token: &str,
+        own: OwnToken,
         host: Option<&str>,
     ) -> CommandResult<String> {
+        // The token must be for the volume that the gateways find under the name in the address.
+        let name = self.volumes.name_of(volume);
+        let id = self.volumes.live_id_of(name.clone());
+        let token = self.secrets.own.secret_for(own, &id);
         let credentials = format!("cell:{token}");
         let base = match (host, &self.options.proxy.public_url) {
             (None, Some(public)) => public.with_credentials(&credentials),
@@ -372,7 +372,7 @@ impl TokenService {
                 .base_url(host)?
                 .replacen("://", &format!("://{credentials}@"), 1),
         };
-        Ok(format!("{base}/{}.git", self.volumes.name_of(volume)))
+        Ok(format!("{base}/{name}.git"))
     }
 
     /// Returns the start of the URLs that reach this node, without a slash at the end.

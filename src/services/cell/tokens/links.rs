@@ -180,7 +180,7 @@ impl TokenService {
             all_volumes: false,
             path,
             expires_s: command.expires_s,
-            present_only: true,
+            present_only: Some(true),
         };
         let terms = TokenTerms {
             present_only: true,

@@ -1,4 +1,7 @@
-//! The two tokens of `cellfs volume url`, which are valid on this node only.
+//! The node's two own tokens, and those of `cellfs volume url`. All are valid on this node only.
+//!
+//! An own token covers all volumes, and no command prints it. The token in a volume's address is derived from an own
+//! token and the volume's id, so it needs no record, and the volume need not exist yet.
 //!
 //! Invariant: a new token is on the disk before the node accepts or shows it. Threads: any; a replacement blocks.
 
@@ -7,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, RwLock};
 
+use cellfs_base::id::VolumeName;
 use cellfs_base::sync::{lock, read_lock, write_lock};
 use cellfs_base::{durable, text_file};
 
@@ -63,6 +67,14 @@ fn generate_token() -> io::Result<String> {
     Ok(text.to_ascii_lowercase())
 }
 
+/// Returns the token `PROOF-VOLUME`, which has the rights of the own token `secret` in one volume.
+fn derive_token(secret: &str, volume: &VolumeName) -> String {
+    let key = blake3::derive_key("cellfs 2027 volume address v1", secret.as_bytes());
+    let proof = blake3::keyed_hash(&key, volume.as_str().as_bytes());
+    let proof = data_encoding::BASE32_NOPAD.encode(&proof.as_bytes()[..20]);
+    format!("{}-{volume}", proof.to_ascii_lowercase())
+}
+
 /// The node's own tokens, and their file, which only the owner can read.
 pub(super) struct OwnTokens {
     /// Locked during a replacement, so that requests need not wait for the disk.
@@ -99,14 +111,27 @@ impl OwnTokens {
         read_lock(&self.pair).created
     }
 
-    /// Returns the token that has this hash.
-    pub(super) fn find(&self, hash: &TokenHash) -> Option<OwnToken> {
-        let pair = read_lock(&self.pair);
-        let mut all = OwnToken::ALL.into_iter();
-        all.find(|token| pair.hashes[*token as usize] == *hash)
+    /// Returns the token for the address of a volume.
+    pub(super) fn secret_for(&self, token: OwnToken, volume: &VolumeName) -> String {
+        derive_token(&self.secret(token), volume)
     }
 
-    /// Revokes a token, and makes another in its place.
+    /// Returns the own token that a secret is or derives from. A derived one comes with its volume.
+    pub(super) fn find(&self, secret: &str) -> Option<(OwnToken, Option<VolumeName>)> {
+        let hash = hash_secret(secret);
+        let pair = read_lock(&self.pair);
+        let mut all = OwnToken::ALL.into_iter();
+        if let Some(own) = all.clone().find(|own| pair.hashes[*own as usize] == hash) {
+            return Some((own, None));
+        }
+
+        let volume: VolumeName = secret.split_once('-')?.1.parse().ok()?;
+        let derive = |own: OwnToken| derive_token(&pair.secrets[own as usize], &volume);
+        let own = all.find(|own| hash_secret(&derive(*own)) == hash)?;
+        Some((own, Some(volume)))
+    }
+
+    /// Revokes a token with all that derive from it, and makes another in its place.
     pub(super) fn replace(&self, token: OwnToken) -> io::Result<()> {
         let path = lock(&self.path);
         let mut secrets = read_lock(&self.pair).secrets.clone();
