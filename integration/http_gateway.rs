@@ -43,7 +43,7 @@ fn basic(token: &str) -> String {
 }
 
 #[test]
-fn loopback_clients_read_status_without_a_token() {
+fn loopback_clients_read_only_the_color_without_a_token() {
     let server = TestServer::start();
     let node = get(server.addr, "/v1/node", "Host: x\r\n");
     assert!(
@@ -51,7 +51,7 @@ fn loopback_clients_read_status_without_a_token() {
         "{node}"
     );
     let host = "Host: 127.0.0.1:1\r\n";
-    assert!(get(server.addr, "/v1/status", host).contains("{\"pid\":1}"));
+    assert!(get(server.addr, "/v1/status", host).ends_with("{\"status\":\"green\"}\n"));
     // A foreign host name needs a token, which prevents DNS rebinding.
     let rebound = get(server.addr, "/v1/status", "Host: evil.example:1\r\n");
     assert!(rebound.starts_with("HTTP/1.1 401"), "{rebound}");

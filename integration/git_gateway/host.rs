@@ -207,6 +207,10 @@ impl NodeEndpoints for FakeGatewayHost {
         Box::pin(async move { serde_json::json!({ "pid": 1 }) })
     }
 
+    fn brief_status(&self) -> BoxFuture<'_, serde_json::Value> {
+        Box::pin(async move { serde_json::json!({ "status": "green" }) })
+    }
+
     fn access(&self, token: &str) -> Option<AccessGrant> {
         GitHost::access(self, token)
     }

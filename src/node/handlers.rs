@@ -13,6 +13,7 @@ use cellfs_interfaces::http::{BulkConnectionHandler, NodeEndpoints};
 use cellfs_network::peers::PeerNetwork;
 use cellfs_services::adoption::commands::{CoveredCommand, CoveredReport};
 use cellfs_services::blocking::Blocking;
+use cellfs_services::handover::reports::HealthColor;
 use cellfs_services::lifecycle::{
     AttachCommand, DetachCommand, DetachStoppedCommand, FinishWritesCommand, RestartCommand,
     ShutdownCommand,
@@ -153,6 +154,14 @@ impl NodeEndpoints for NodeHandlers {
             s.ok()
                 .and_then(|s| serde_json::to_value(s).ok())
                 .unwrap_or_default()
+        })
+    }
+
+    fn brief_status(&self) -> BoxFuture<'_, serde_json::Value> {
+        Box::pin(async move {
+            let report = self.0.health.health().await;
+            let color = report.map_or(HealthColor::Red, |report| report.status);
+            serde_json::json!({ "status": color })
         })
     }
 

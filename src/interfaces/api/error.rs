@@ -236,9 +236,9 @@ fn hint_for(error: &FilesError) -> String {
             &format!("choose its nodes: cellfs volume create {name} --nodes LIST")
         }
         E::VolumeUnreachable(_, hosts) => &format!("start one of: {}", hosts.join(", ")),
-        E::NotReceived(_) => "nothing was changed; /v1/status shows the progress",
+        E::NotReceived(_) => "nothing was changed; `cellfs status` shows the progress",
         E::Purging(_) => {
-            "try again, or ask another node; if this lasts, /v1/health names the cause"
+            "try again, or ask another node; if this lasts, `cellfs status` names the cause"
         }
         E::Path(P::NotFound(_)) => {
             "list the directory; ?consistency=quorum asks other nodes, and ?at=TIME reads the past"

@@ -78,7 +78,7 @@ async fn next_page(
     {
         let receipt = events.volumes.await_receipt(name).await;
         receipt.map_err(|error| {
-            ApiError::unavailable(error.to_string(), "/v1/status shows the progress")
+            ApiError::unavailable(error.to_string(), "`cellfs status` shows the progress")
         })?;
         if events.volumes.get(name).is_none() {
             let error = format!("there is no volume {name}");

@@ -83,8 +83,8 @@ pub struct HttpPeer {
 }
 
 impl HttpPeer {
-    /// Returns whether a request comes from a program on this machine, which may read the status,
-    /// the health and the metrics without a token. A proxy or a web page is no such program.
+    /// Returns whether a request comes from a program on this machine, which may read the health's color
+    /// and the metrics without a token. A proxy or a web page is no such program.
     pub fn is_local_program(&self, headers: &hyper::HeaderMap) -> bool {
         self.is_local && !forwarding::is_forwarded(headers) && host_is_localhost_or_ip(headers)
     }
@@ -96,6 +96,8 @@ pub trait NodeEndpoints: Send + Sync + 'static {
     fn node(&self) -> serde_json::Value;
     /// Body of `GET /v1/status`.
     fn status(&self) -> BoxFuture<'_, serde_json::Value>;
+    /// Body of `GET /v1/status` for a client without a token: only the color of the health.
+    fn brief_status(&self) -> BoxFuture<'_, serde_json::Value>;
     /// Returns what a token permits, or `None` if the token is not valid. Must not block.
     fn access(&self, token: &str) -> Option<AccessGrant>;
 }
@@ -303,8 +305,9 @@ async fn route(
             "the status describes the whole node, but this token is confined to a volume or path: \
              cellfs token create NAME --all-volumes\n",
         ),
-        None if !open => unauthorized(),
-        _ => json(StatusCode::OK, &site.endpoints.status().await),
+        Some(_) => json(StatusCode::OK, &site.endpoints.status().await),
+        None if open => json(StatusCode::OK, &site.endpoints.brief_status().await),
+        None => unauthorized(),
     }
 }
 
