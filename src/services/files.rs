@@ -31,6 +31,7 @@ mod objects;
 mod operation;
 mod ordered;
 mod path_length;
+mod path_levels;
 mod paths;
 mod sight;
 mod store;
@@ -54,6 +55,7 @@ pub use self::guest::{GuestEntry, GuestUploads};
 use self::link::ForwardedOperation;
 use self::operation::{FilesSubject, WritePart};
 pub use self::operation::{PathContents, ReadTarget, StoredContent, WriteOperation, WriteReceipt};
+pub use self::path_levels::LevelWatch;
 pub(crate) use self::store::FilesStore;
 use self::upload::UploadRoom;
 pub(crate) use self::upload::WRITEBACK_BYTES;
@@ -291,7 +293,13 @@ impl Files {
         self.backend.locate(&grant, &call.volume, path).await
     }
 
-    /// Applies an operation durably, and waits for the level or its timeout. `source` is read only
+    /// Lets a gateway wait for the levels of the paths that a command is about to change.
+    pub fn watch_levels(&self, volume: &VolumeName) -> Option<LevelWatch> {
+        self.backend.watch_levels(volume)
+    }
+
+    /// Applies an operation durably, and waits for the levels of the call and of its paths, or for the timeout. The
+    /// receipt tells whether they are reached. `source` is read only
     /// after steps 1 to 4, so a client can be refused before it sends the content.
     pub async fn write(
         &self,
@@ -380,16 +388,7 @@ impl Files {
             self.prepare_to_lead(&call.volume, call.demand, object)
                 .await?;
         }
-        self.backend
-            .write(
-                &grant,
-                &call.volume,
-                call.demand,
-                operation,
-                call.request_id.clone(),
-                bodies,
-            )
-            .await
+        self.backend.write(&grant, call, operation, bodies).await
     }
 
     /// The rest of step 7, on the node that answers.

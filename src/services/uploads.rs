@@ -132,7 +132,9 @@ impl UploadService {
             level: ConsistencyLevel::Lazy,
             timeout: Duration::from_secs(60),
         };
-        FilesCall::new(credentials, volume.clone(), demand)
+        let mut call = FilesCall::new(credentials, volume.clone(), demand);
+        call.awaits_path_levels = false;
+        call
     }
 
     /// Returns the volume's version of a path.

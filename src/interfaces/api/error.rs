@@ -182,6 +182,7 @@ pub(crate) fn status_of(error: &FilesError) -> StatusCode {
             StatusCode::SERVICE_UNAVAILABLE
         }
         E::TooFewAnswers(_) | E::LeaderSilent | E::LeaderBehind => StatusCode::GATEWAY_TIMEOUT,
+        E::LevelMissed(_) => LEVEL_NOT_REACHED,
         E::DiskFull | E::Limit(LimitRefusal::OverQuota(_)) => StatusCode::INSUFFICIENT_STORAGE,
         E::Limit(LimitRefusal::Protected(_)) => StatusCode::FORBIDDEN,
         E::Node(failure) => ApiError::from(failure.clone()).status,
@@ -204,6 +205,7 @@ fn hint_for(error: &FilesError) -> String {
         E::TooFewAnswers(report) => {
             &(report.describe_lacking() + "; consistency=lazy reads this node alone")
         }
+        E::LevelMissed(report) => &report.describe_lacking(),
         E::NotApproved(_) => "the node's --before-accept command refused the write",
         E::BatchLength | E::BatchTooLarge | E::Path(P::Overlap(_)) => {
             "send the changes in separate requests"

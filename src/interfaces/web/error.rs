@@ -120,6 +120,7 @@ impl From<FilesError> for PageError {
                 ..plain
             },
             FilesError::LinkFull(_) => plain.hint("nothing was stored. Ask for a new link"),
+            FilesError::LevelMissed(_) => plain.hint("do not repeat the change. Keep your own copy of new files until the other machines are back"),
             FilesError::Limit(refusal) => plain.hint(refusal.hint()),
             FilesError::BeforeFirstState => plain.hint("choose a later time"),
             _ => plain,

@@ -20,6 +20,7 @@ use cellfs_services::files::{
     ClientCredentials, FilesCall, FilesError, FilesResult, GuestEntry, PathContents, ReadTarget,
     UploadSource, WriteOperation,
 };
+use cellfs_services::levels::by_attribute::LEVEL_TIMEOUT;
 use cellfs_services::volumes::commands::PathRequest;
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal};
 use http_body_util::{BodyExt, Limited};
@@ -36,10 +37,10 @@ use crate::http::{ResponseBody, send_while};
 pub(super) const FORM_BYTES_MAX: usize = 1 << 20;
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The page reads and writes on this node, like a mounted folder.
+/// The page reads and writes on this node, like a mounted folder. Only the level of a path makes a write wait.
 const DEMAND: ConsistencyDemand = ConsistencyDemand {
     level: ConsistencyLevel::Lazy,
-    timeout: Duration::from_secs(5),
+    timeout: LEVEL_TIMEOUT,
 };
 
 /// Reads the fields of a form without files.
@@ -358,7 +359,7 @@ impl VolumePlace<'_> {
         }]);
         let files = &self.request.gateway.files;
         match files.write(&mut self.call(), operation, content).await {
-            Ok(_) => Ok(()),
+            Ok(receipt) => Ok(receipt.require_level()?),
             Err(FilesError::Path(PathRefusal::ConditionFailed(path, _))) if is_new => {
                 let taken = PageError::new(StatusCode::CONFLICT, format!("/{path} exists already"));
                 Err(taken.hint("nothing was changed. Choose another name, or delete it first"))

@@ -66,6 +66,7 @@ async fn post(
     head: &Parts,
     body: Incoming,
 ) -> PageResult<Response<ResponseBody>> {
+    let mut watch = None;
     let outcome = match page {
         "upload" => upload::receive(request, &head.headers, body).await?,
         _ => {
@@ -79,10 +80,17 @@ async fn post(
             if page == "selection" {
                 return selection::answer(&request.place()?).await;
             }
+            // For the owner, these actions run commands, which do not wait for the levels of their paths.
+            if request.is_owner() && matches!(page, "restore" | "resolve" | "undo") {
+                watch = request.gateway.files.watch_levels(&request.volume()?);
+            }
             act(request, page).await?
         }
     };
     *lock(&request.session.notice) = outcome.notice;
+    if let Some(watch) = watch {
+        watch.require_levels().await?;
+    }
     Ok(layout::after_action(&head.headers, outcome.next))
 }
 

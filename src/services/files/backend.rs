@@ -13,9 +13,11 @@ use cellfs_volume::fs::by_path::{PathChange, PathStatus};
 use futures::future::BoxFuture;
 use tempfile::NamedTempFile;
 
+use super::call::FilesCall;
 use super::error::FilesResult;
 use super::link::{ForwardOutcome, ForwardedGrant};
 use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
+use super::path_levels::LevelWatch;
 use super::upload::ReceivedBody;
 use super::upload::UploadRoom;
 use crate::approval::WriteProposal;
@@ -75,6 +77,11 @@ pub(super) trait FilesBackend: Send + Sync {
 
     /// Notes that the member which was taken for the holder of a lease has failed a write.
     fn doubt_holder(&self, _lease: LeaseId) {}
+
+    /// Notes the present state of a volume, if this node has the volume.
+    fn watch_levels(&self, _volume: &VolumeName) -> Option<LevelWatch> {
+        None
+    }
 
     /// Fails if the node takes no writes, or the level exceeds the cell.
     fn check_write(&self, level: ConsistencyLevel) -> FilesResult<()>;
@@ -180,10 +187,8 @@ pub(super) trait FilesBackend: Send + Sync {
     fn write<'a>(
         &'a self,
         grant: &'a AccessGrant,
-        volume: &'a VolumeName,
-        demand: ConsistencyDemand,
+        call: &'a FilesCall,
         operation: WriteOperation,
-        request_id: Option<String>,
         bodies: Vec<ReceivedBody>,
     ) -> BoxFuture<'a, FilesResult<WriteReceipt>>;
 }

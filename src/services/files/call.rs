@@ -39,7 +39,7 @@ pub struct AdmittedGuest(pub(super) String);
 
 cellfs_base::opaque_debug!(AdmittedGuest);
 
-/// One call of an operation. The gateway fills the first five fields, and the service the others,
+/// One call of an operation. The gateway fills the first six fields, and the service the others,
 /// also when the operation fails.
 #[derive(Debug)]
 pub struct FilesCall {
@@ -53,6 +53,8 @@ pub struct FilesCall {
     pub request_id: Option<String>,
     /// The client accepts an outdated answer from an ordered directory.
     pub is_plain_read: bool,
+    /// A write also waits for the levels that the attribute `level` gives its paths. SFTP waits at an `fsync` instead.
+    pub awaits_path_levels: bool,
     /// Cleared for a change that the node itself makes in the client's name, which `--before-accept` does not see.
     pub(crate) needs_approval: bool,
     /// The leader that has answered in place of this node.
@@ -81,6 +83,7 @@ impl FilesCall {
             demand,
             request_id: None,
             is_plain_read: false,
+            awaits_path_levels: true,
             needs_approval: true,
             leader: None,
             consulted: None,

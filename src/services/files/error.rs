@@ -166,6 +166,9 @@ pub enum FilesError {
     /// Other requests hold the memory that the content needs.
     #[error("{}", MemoryShortage)]
     ShortOfMemory,
+    /// The write stays, but too few nodes have confirmed it. The text names no node, because guests read it.
+    #[error("level={} is not reached: {}", .0.level, .0.describe_shortfall())]
+    LevelMissed(ReplicaReport),
 }
 
 /// Returns [`UPLOADS_MAX`], or fewer on a node with little memory.

@@ -120,6 +120,8 @@ impl GuestUploads {
             counted: 0,
         };
         call.credentials = ClientCredentials::Guest(AdmittedGuest(secret.clone()));
+        // A wait would tell that the directory is new.
+        call.awaits_path_levels = !reuses_directory;
         let attributes = WriteAttributes::default();
         let outcome = match entry {
             GuestEntry::Directory => {
@@ -152,7 +154,7 @@ impl GuestUploads {
             claim.give_back().await;
         }
         match outcome {
-            Ok(_) => Ok(()),
+            Ok(receipt) => receipt.require_level(),
             Err(FilesError::Path(PathRefusal::ConditionFailed(..))) if reuses_directory => Ok(()),
             Err(FilesError::Path(PathRefusal::ConditionFailed(path, _))) => {
                 Err(PathRefusal::Exists(path).into())

@@ -65,8 +65,9 @@ impl AcceptedLeader {
     ) -> FilesResult<T> {
         let Self(leader, link) = self;
         let demand = call.demand;
+        let awaits_path_levels = call.awaits_path_levels;
         let exchange = async {
-            link.send_json((demand, operation)).await?;
+            link.send_json((demand, awaits_path_levels, operation)).await?;
             // A leader that refuses early stops reading, and its answer says why.
             if link.send_bodies(bodies).await.is_err() {
                 let _perhaps_closed = link.finish().await;
@@ -206,12 +207,13 @@ impl Files {
     ) -> io::Result<()> {
         let mut credentials = self.accept_lead(sender, &grant)?;
         link.0.write_u8(ACCEPTED).await?;
-        let (demand, mut operation) =
+        let (demand, awaits_path_levels, mut operation) =
             limit_silence(timeouts::TRANSFER, link.receive_json()).await??;
         if let ClientCredentials::Forwarded(vouched) = &mut credentials {
             operation = ForwardedOperation::restrict(operation, &mut vouched.0);
         }
         let call = &mut FilesCall::new(credentials, grant.volume, demand);
+        call.awaits_path_levels = awaits_path_levels;
         match operation {
             ForwardedOperation::InPresent(_) | ForwardedOperation::OfLink(..) => {
                 return Err(io::ErrorKind::InvalidData.into());

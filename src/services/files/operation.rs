@@ -114,6 +114,16 @@ pub struct WriteReceipt {
     pub waited: Duration,
 }
 
+impl WriteReceipt {
+    /// Fails if the write has missed a level, for a gateway that does not show the receipt.
+    pub fn require_level(self) -> FilesResult<()> {
+        if self.replicas.reached {
+            return Ok(());
+        }
+        Err(FilesError::LevelMissed(self.replicas))
+    }
+}
+
 /// The outcome of one change.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct WrittenEntry {

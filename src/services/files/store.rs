@@ -29,10 +29,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::backend::FilesBackend;
+use super::call::FilesCall;
 use super::error::{FilesError, FilesResult};
 use super::hot_files::{HotFileCache, HotFileKey};
 use super::link::{self, ForwardOutcome, ForwardedGrant};
 use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
+use super::path_levels::LevelWatch;
 use super::paths::KnownUpload;
 use super::sight::{ClientSight, visibility_of};
 use super::upload::ReceivedBody;
@@ -288,6 +290,10 @@ impl FilesBackend for Arc<FilesStore> {
         self.ordering.doubt_holder(lease);
     }
 
+    fn watch_levels(&self, volume: &VolumeName) -> Option<LevelWatch> {
+        Some(LevelWatch::begin(self.clone(), self.volumes.get(volume)?))
+    }
+
     fn check_write(&self, level: ConsistencyLevel) -> FilesResult<()> {
         self.check_takes_writes()?;
         Ok(self.levels.check_level(level)?)
@@ -532,15 +538,16 @@ impl FilesBackend for Arc<FilesStore> {
     fn write<'a>(
         &'a self,
         grant: &'a AccessGrant,
-        volume: &'a VolumeName,
-        demand: ConsistencyDemand,
+        call: &'a FilesCall,
         operation: WriteOperation,
-        request_id: Option<String>,
         mut bodies: Vec<ReceivedBody>,
     ) -> BoxFuture<'a, FilesResult<WriteReceipt>> {
         Box::pin(async move {
+            let volume = &call.volume;
+            let demand = call.demand;
             self.check_stored(volume)?;
             let is_creation = creates_volume(&operation);
+            let mut watched = None;
             let done = match operation {
                 WriteOperation::Paths(changes) => {
                     let turn = self.leaders.turn_for(volume, &changes, demand).await?;
@@ -548,6 +555,10 @@ impl FilesBackend for Arc<FilesStore> {
                         .iter()
                         .flat_map(|change| [&change.path].into_iter().chain(change.destination()));
                     let mode = self.ordering.mode_for(volume, paths);
+                    if call.awaits_path_levels {
+                        watched = self.watch_levels(volume).map(|watch| (watch, changes.clone()));
+                    }
+                    let request_id = call.request_id.clone();
                     let grant = grant.clone();
                     let volume = volume.clone();
                     let batch = changes.into_iter().zip(bodies).collect();
@@ -587,7 +598,14 @@ impl FilesBackend for Arc<FilesStore> {
             if is_creation && self.volumes.record_creation(volume).await? {
                 self.levels.await_hosts(volume).await;
             }
+            let deadline = Instant::now() + demand.timeout;
             receipt.replicas = self.levels.confirm_write(&done.claim, demand).await;
+            if let Some((watch, changes)) = watched.filter(|_| receipt.replicas.reached)
+                && let Some(report) = watch.confirm(Some(changes), deadline).await?
+                && report.rank() > receipt.replicas.rank()
+            {
+                receipt.replicas = report;
+            }
             receipt.waited = started.elapsed();
             // A repeated deletion is refused only once the absence has reached the level.
             done.missing

@@ -239,10 +239,8 @@ impl FilesBackend for FakeBackend {
     fn write<'a>(
         &'a self,
         grant: &'a AccessGrant,
-        _: &'a VolumeName,
-        _: ConsistencyDemand,
+        _: &'a FilesCall,
         _: WriteOperation,
-        _: Option<String>,
         bodies: Vec<ReceivedBody>,
     ) -> BoxFuture<'a, FilesResult<WriteReceipt>> {
         Box::pin(async move {

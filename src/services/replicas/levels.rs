@@ -3,14 +3,14 @@
 //! `confirm` waits until a write is durable on enough nodes, `versions` brings newer versions
 //! here before a read, `sync` serves the command, and `answer` is the side of the asked member.
 //! `counting` does the counting, `all_files` sums up a whole view, and `creation` waits for a new volume.
-//! `by_attribute` waits for the levels of the paths that SFTP or a push has written. `damage` names what this node has lost.
+//! `by_attribute` waits for the levels of the paths that HTTP, SFTP or a push has written. `damage` names what this node has lost.
 //!
 //! Invariants: no wait outlasts its deadline, and giving up changes nothing. Threads: the runtime,
 //! with disk access on blocking threads.
 
 pub mod all_files;
 mod answer;
-mod by_attribute;
+pub mod by_attribute;
 pub mod commands;
 pub(crate) mod confirm;
 pub mod counting;

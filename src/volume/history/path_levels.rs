@@ -1,4 +1,4 @@
-//! Finds the level that the attribute `level` gives a path, and the paths of a push that have one.
+//! Finds the level that the attribute `level` gives a path, and the paths of a push or of an edit that have one.
 //!
 //! The rules of the folder apply to every branch. Invariant: nothing here waits for the worker.
 //! Threads: any that may block.
@@ -21,6 +21,7 @@ use cellfs_storage::git::objects::{LayeredStore, ObjectStore};
 use super::attribute_files::AttributeFileFinder;
 use super::paths::ViewPathResolver;
 use super::view::View;
+use crate::fs::by_path::{PathChange, PathEdit};
 use crate::{RequestedRefUpdate, Volume, VolumeResult};
 
 const ATTRIBUTE: &str = "level";
@@ -81,6 +82,47 @@ impl<'a> ViewLevels<'a> {
         let files = self.files.list(self.view, path)?;
         Ok(level_in(&files, path).filter(|level| level.waits()))
     }
+
+    /// Adds a write to a path of the folder, if the path has a level.
+    fn add_write(&mut self, path: &[u8], writes: &mut Vec<WriteWithLevel>) -> VolumeResult<()> {
+        if let Some(level) = self.find(path)? {
+            writes.push(WriteWithLevel {
+                path: VolumePath::new(path)?,
+                level,
+                content: WrittenContent::InFolder,
+            });
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::add_write`], and also for each file below the path.
+    fn add_subtree(&mut self, path: &VolumePath, writes: &mut Vec<WriteWithLevel>) -> VolumeResult<()> {
+        self.add_write(path.as_bytes(), writes)?;
+        let view = self.view;
+        let objects = &*view.stage;
+        let mut tree = view.tree;
+        for name in path.names() {
+            match git_tree::find(objects, &tree, name.as_bytes())? {
+                Some(entry) if entry.is_tree() => tree = entry.id,
+                Some(_) => return Ok(()),
+                // A repeated deletion finds no files. It waits for a pattern that covers all entries of the directory.
+                None => {
+                    let level = self.find(&[path.as_bytes(), b"/*"].concat())?;
+                    writes.extend(level.map(|level| WriteWithLevel {
+                        path: path.clone(),
+                        level,
+                        content: WrittenContent::InFolder,
+                    }));
+                    return Ok(());
+                }
+            }
+        }
+
+        let mut budget = usize::MAX;
+        visit_differences(objects, None, tree, &mut budget, |below, _| {
+            self.add_write(&[path.as_bytes(), below].join(&b'/'), writes)
+        })
+    }
 }
 
 /// Visits each path at which two trees have different files, with its blob in `new`. Each compared path takes its
@@ -134,6 +176,47 @@ fn visit_differences(
 /// Fails if a `.gitattributes` file cannot be read.
 pub fn level_at(view: &View, path: &VolumePath) -> VolumeResult<Option<ConsistencyLevel>> {
     ViewLevels::new(view).find(path.as_bytes())
+}
+
+/// Lists the paths with a level that some changes by path have written or removed between two views. A change that
+/// has altered nothing counts too, because it may repeat one that has missed its level.
+///
+/// # Errors
+/// Fails if a view cannot be read.
+pub fn list_edited_levels(
+    before: &View,
+    after: &View,
+    changes: &[PathChange],
+) -> VolumeResult<Vec<WriteWithLevel>> {
+    let mut old_levels = ViewLevels::new(before);
+    let mut levels = ViewLevels::new(after);
+    let mut writes = Vec::new();
+    for change in changes {
+        match change.edit {
+            PathEdit::Transfer { is_copy: true, .. } => {}
+            PathEdit::Delete { .. } | PathEdit::Transfer { .. } | PathEdit::Rename(_) => {
+                old_levels.add_subtree(&change.path, &mut writes)?;
+            }
+            _ if change.path.is_root() => {}
+            _ => levels.add_write(change.path.as_bytes(), &mut writes)?,
+        }
+        if let Some(to) = change.destination() {
+            levels.add_subtree(to, &mut writes)?;
+        }
+    }
+    Ok(writes)
+}
+
+/// Lists the files with a level that differ between two views.
+///
+/// # Errors
+/// Fails if a view cannot be read.
+pub fn list_changed_levels(
+    volume: &Volume,
+    before: &View,
+    after: &View,
+) -> VolumeResult<Vec<WriteWithLevel>> {
+    list_levels_in_folder(volume, before, after, None)
 }
 
 /// Lists the files with a level that the accepted `updates` of a push have written or removed. The push

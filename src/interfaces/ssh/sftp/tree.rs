@@ -99,14 +99,10 @@ impl SftpTree<'_> {
             level: ConsistencyLevel::Lazy,
             timeout: Duration::from_secs(60),
         };
-        Ok((
-            FilesCall::new(
-                self.credentials.clone(),
-                self.files.volume_id(volume),
-                demand,
-            ),
-            path,
-        ))
+        let volume = self.files.volume_id(volume);
+        let mut call = FilesCall::new(self.credentials.clone(), volume, demand);
+        call.awaits_path_levels = false;
+        Ok((call, path))
     }
 
     /// Returns the volume's id, and the path in the volume.

@@ -139,7 +139,8 @@ async fn change_all(
     let operation = WriteOperation::Paths(changes);
     files
         .write(&mut folder.call(), operation, &mut ReceivedBody::default())
-        .await?;
+        .await?
+        .require_level()?;
     Ok(places.len())
 }
 

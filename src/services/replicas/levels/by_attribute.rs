@@ -1,4 +1,4 @@
-//! Waits for the levels that the attribute `level` gives to the writes of SFTP and of pushes.
+//! Waits for the levels that the attribute `level` gives to the writes of HTTP, SFTP and pushes.
 //!
 //! Invariant: the writes are committed before the wait, and a missed level changes nothing. Threads: the runtime,
 //! with disk access on blocking threads.
@@ -21,11 +21,12 @@ use futures::future::join_all;
 use tokio::time::{Duration, Instant};
 
 use super::LevelService;
+use super::reports::ReplicaReport;
 use super::wire::{ReplicaClaim, ReplicaItem};
 use crate::blocking::Blocking;
 
 /// How long a client waits for a level. An `fsync` in a folder waits as long.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
+pub const LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the content that a blob names, if the blob is a git-lfs pointer.
 fn read_pointer(volume: &Volume, blob: &Oid) -> VolumeResult<Option<Sha256>> {
@@ -36,7 +37,52 @@ fn read_pointer(volume: &Volume, blob: &Oid) -> VolumeResult<Option<Sha256>> {
     Ok(parse_pointer(&bytes).map(|(sha256, _)| sha256))
 }
 
+fn group_by_level(writes: Vec<WriteWithLevel>) -> Vec<Vec<WriteWithLevel>> {
+    let mut groups: Vec<Vec<WriteWithLevel>> = Vec::new();
+    for write in writes {
+        match groups
+            .iter_mut()
+            .find(|group| group[0].level == write.level)
+        {
+            Some(group) => group.push(write),
+            None => groups.push(vec![write]),
+        }
+    }
+    groups
+}
+
 impl LevelService {
+    /// Waits until some writes in a view have reached their levels, or until the deadline. Reports a missed level, or
+    /// else the level that asks for the most nodes. Without writes, there is no report.
+    pub async fn confirm_levels(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        view: &View,
+        writes: Vec<WriteWithLevel>,
+        deadline: Instant,
+    ) -> CommandResult<Option<ReplicaReport>> {
+        let waits = group_by_level(writes)
+            .into_iter()
+            .map(|group| self.confirm_group(volume, view.clone(), group, deadline));
+        let reports: CommandResult<Vec<_>> = join_all(waits).await.into_iter().collect();
+        Ok(reports?.into_iter().max_by_key(ReplicaReport::rank))
+    }
+
+    /// Waits for some writes, all of which have the same level.
+    async fn confirm_group(
+        self: &Arc<Self>,
+        volume: &Arc<Volume>,
+        view: View,
+        writes: Vec<WriteWithLevel>,
+        deadline: Instant,
+    ) -> CommandResult<ReplicaReport> {
+        let level = writes[0].level;
+        let claim = self.blocking_with(volume, move |this, volume| {
+            this.claim_writes(volume, &view, &writes)
+        });
+        Ok(self.confirm(&claim.await?, level, deadline, None).await)
+    }
+
     /// Waits until the committed file at `path` has reached its level. Returns a sentence if it has not.
     pub async fn await_file_level(
         self: &Arc<Self>,
@@ -79,18 +125,7 @@ impl LevelService {
         view: View,
         writes: Vec<WriteWithLevel>,
     ) -> CommandResult<Vec<String>> {
-        let mut groups: Vec<Vec<WriteWithLevel>> = Vec::new();
-        for write in writes {
-            match groups
-                .iter_mut()
-                .find(|group| group[0].level == write.level)
-            {
-                Some(group) => group.push(write),
-                None => groups.push(vec![write]),
-            }
-        }
-
-        let waits = groups
+        let waits = group_by_level(writes)
             .into_iter()
             .map(|group| self.await_level(volume, view.clone(), group));
         let outcomes = self.stop.run_until_cancelled(join_all(waits)).await;
@@ -98,7 +133,7 @@ impl LevelService {
         outcomes.into_iter().filter_map(Result::transpose).collect()
     }
 
-    /// Waits for some writes, all of which have the same level.
+    /// Like [`Self::confirm_group`], and returns a sentence if the level is missed.
     async fn await_level(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
@@ -114,12 +149,8 @@ impl LevelService {
             );
         }
 
-        let claim = self.blocking_with(volume, move |this, volume| {
-            this.claim_writes(volume, &view, &writes)
-        });
-        let claim = claim.await?;
         let deadline = Instant::now() + LEVEL_TIMEOUT;
-        let report = self.confirm(&claim, level, deadline, None).await;
+        let report = self.confirm_group(volume, view, writes, deadline).await?;
         if report.reached {
             return Ok(None);
         }

@@ -29,6 +29,12 @@ pub struct ReplicaReport {
 }
 
 impl ReplicaReport {
+    /// Orders the reports of one write. A missed level matters most, and then the level that asks for more nodes.
+    #[must_use]
+    pub fn rank(&self) -> (bool, usize) {
+        (!self.reached, self.required)
+    }
+
     /// Names the lacking nodes with their reasons.
     #[must_use]
     pub fn describe_lacking(&self) -> String {
