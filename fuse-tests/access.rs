@@ -5,6 +5,8 @@ mod costly_files;
 mod link_ends;
 mod link_terms;
 mod links;
+mod matrix;
+mod path_levels;
 mod read_only;
 mod scope;
 mod tokens;

@@ -241,7 +241,7 @@ fn a_stream_has_only_what_its_token_covers() {
         let token = node.cli(&[&["token", "create"], args].concat());
         format!("Authorization: Bearer {token}")
     };
-    let docs = create(&["docs", "--path", "/docs", "--rights", "read"]);
+    let docs = create(&["docs", "--path", "/docs", "--rights", "read", "--history"]);
     let writer = create(&["writer", "--rights", "write"]);
     let other = create(&["other", "--volume", "other"]);
     let mut narrow = stream(&node, "?since=start", &[&docs], &lab.path("narrow"));

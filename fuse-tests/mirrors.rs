@@ -154,7 +154,12 @@ fn credentials_reach_the_server_and_nothing_else() {
         wait_for_mirror(&node, state, text);
         seen += &(node.cli(&["status"]) + &node.cli(&["mirror", "list", "--json"]));
         for route in ["/v1/status", "/v1/health", "/metrics"] {
-            seen += &fetch_route(&node, route, &[]).1;
+            seen += &fetch_route(
+                &node,
+                route,
+                &["-H", &harness::observers::own_token_header(&node)],
+            )
+            .1;
         }
     }
     server.wait_for("a", "1");

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use harness::observers::{fetch_route, url_token_header, wait_for_health};
+use harness::observers::{fetch_route, own_token_header, wait_for_health};
 use harness::{RunningNode, SOON, TestCluster, run, wait_until};
 
 fn has_volume(node: &RunningNode, id: &str) -> bool {
@@ -154,7 +154,7 @@ fn a_removal_spares_what_only_one_node_can_see() {
     b.cli(&["umount", dir.to_str().unwrap()]);
     let sha256 = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
     let route = format!("/uploading.git/info/lfs/objects/{sha256}");
-    let header = url_token_header(&b, &["--write"]);
+    let header = own_token_header(&b);
     let upload = fetch_route(&b, &route, &["-X", "PUT", "-d", "abc", "-H", &header]);
     assert_eq!(upload.0, 200, "{upload:?}");
     let aside = b.state().join("volumes/aside/aside");
@@ -333,7 +333,7 @@ fn a_node_keeps_a_removed_volume_that_it_protects_or_has_from_a_backup() {
     fs::rename(&backup, &stopped.state).expect("moved");
     let server = stopped.start();
     wait_for_warning(&server, "volume films was removed");
-    let header = url_token_header(&server, &["--write"]);
+    let header = own_token_header(&server);
     let put = |path: &str| {
         let route = format!("/v1/files/films/{path}");
         fetch_route(&server, &route, &["-H", &header, "-X", "PUT", "-d", "text"]).0

@@ -11,7 +11,7 @@ use super::links::{curl, secret_of, share, text, through};
 use super::{assert_refused, request};
 use crate::conflicts::names;
 
-fn share_with_password(node: &RunningNode, flags: &[&str], input: &str) -> Output {
+pub(super) fn share_with_password(node: &RunningNode, flags: &[&str], input: &str) -> Output {
     let mut child = Command::new(harness::program())
         .args(["share", "--password", "--volume", "cell", "--state"])
         .arg(node.state())

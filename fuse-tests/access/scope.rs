@@ -190,8 +190,8 @@ fn a_token_for_a_directory_sees_nothing_else() {
     let [a, b] = [&nodes[0], &nodes[1]];
     let before = populate(&cluster, a);
     let object = a.cli(&["object", "add", a.at("hush.txt").to_str().unwrap()]);
-    let [read, write] =
-        ["read", "admin"].map(|r| create_token(a, &format!("{r} --rights {r} --path /docs")));
+    let [read, write] = ["read", "admin"]
+        .map(|r| create_token(a, &format!("{r} --rights {r} --path /docs --history")));
     wait_converged(&[a, b], "cell", SOON);
     let [reader, writer] = [&read, &write].map(|token| ScopedClient { node: b, token });
 

@@ -178,3 +178,70 @@ fn the_tokens_of_the_url_are_listed_and_replaced() {
     let statuses = [&read, &write, &new].map(|token| clone_status(&node, token));
     assert_eq!(statuses, [401, 401, 200]);
 }
+
+#[needs::programs("curl")]
+#[test]
+fn an_address_creates_and_opens_only_its_volume_under_any_name() {
+    let cluster = TestCluster::new();
+    let node = cluster.node("a").serve().start();
+    let url = node.url("site");
+    let token = url.split([':', '@']).nth(2).expect("a token");
+    let clone = harness::git::init(cluster.path("clone"));
+    git(&clone, &["commit", "-q", "--allow-empty", "-m", "first"]);
+    git(&clone, &["push", "-q", &url, "HEAD:refs/heads/main"]);
+    for other in ["cell.git", "new.git"] {
+        let url = url.replace("site.git", other);
+        assert_git_refused(
+            &clone,
+            &["push", &url, "HEAD:refs/heads/x"],
+            "another volume",
+        );
+    }
+    for route in [
+        "/v1/files/cell/",
+        "/v1/locate/cell/",
+        "/v1/objects?volume=cell",
+        "/v1/events?volume=cell",
+        "/cell.git/info/lfs/locks",
+        "/v1/status",
+        "/v1/health",
+        "/metrics",
+    ] {
+        assert_eq!(request(&node, token, route, &[]).0, 403, "{route}");
+    }
+    assert_eq!(clone_status(&node, &token.replace("-site", "-cell")), 401);
+
+    node.cli(&["volume", "rename", "site", "blog"]);
+    for route in [
+        "/v1/files/site/",
+        "/v1/files/blog/",
+        "/v1/events?volume=blog",
+    ] {
+        assert_eq!(request(&node, token, route, &["--head"]).0, 200, "{route}");
+    }
+    assert_eq!(node.url("blog"), url.replace("site.git", "blog.git"));
+}
+
+#[needs::programs("curl")]
+#[test]
+fn without_a_token_the_status_and_the_health_have_only_the_color() {
+    let cluster = TestCluster::new();
+    let node = cluster.node("a").serve().start();
+    let monitor = create_token(&node, "monitor --all-volumes");
+    for (route, field) in [("/v1/status", "state"), ("/v1/health", "reasons")] {
+        let fields = |(status, body): (u16, String)| {
+            assert_eq!(status, 200, "{body}");
+            let answer: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+            Vec::from_iter(answer.as_object().expect("an object").keys().cloned())
+        };
+        assert_eq!(
+            fields(harness::observers::fetch_route(&node, route, &[])),
+            ["status"]
+        );
+        assert_eq!(fields(request(&node, "unknown", route, &[])), ["status"]);
+        assert!(fields(request(&node, &monitor, route, &[])).contains(&field.to_owned()));
+    }
+    let (status, metrics) = harness::observers::fetch_route(&node, "/metrics", &[]);
+    let state = node.state().to_str().expect("text");
+    assert!(status == 200 && !metrics.contains(state), "{metrics}");
+}

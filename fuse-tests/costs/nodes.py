@@ -56,7 +56,8 @@ class Node:
         self.pid = int((self.state / "lock").read_text())
         url = urllib.parse.urlsplit(self.cli("volume", "url", "--write").strip())
         self.port = url.port
-        self.token = url.password or url.username
+        # The token in the address covers only one volume, and not the status.
+        self.token = (self.state / "tokens").read_text().split()[1]
         self.git_answer = (200, "refs/heads/main")
         self.write("readme", b"hello\n")
 

@@ -244,6 +244,7 @@ test("a token that reads sees only its path, and ends with its revocation", asyn
   await go(page, "tokens");
   await page.getByLabel("Name").fill("reader");
   await page.getByLabel("Path").fill("/docs");
+  await page.getByLabel("also show earlier versions").check();
   await follow(button("Create the token"));
   await inspect(page, "tokens");
   const guest = await signIn(await page.locator(".copyable code").innerText());
@@ -279,7 +280,7 @@ test("an upload after the end of a session says so", async () => {
 });
 
 test("a token that writes works without JavaScript", async () => {
-  const guest = await signIn(cli("laptop", "token", "create", "writer", "--rights", "write", "--path", "/docs"), false);
+  const guest = await signIn(cli("laptop", "token", "create", "writer", "--rights", "write", "--path", "/docs", "--history"), false);
   for (const [content, answer] of [["plain", "Uploaded Plain.txt"], ["again", "exists already"]]) {
     await guest.getByLabel("File to upload").setInputFiles({ name: "Plain.txt", mimeType: "text/plain", buffer: Buffer.from(content) });
     await follow(button("Upload", guest));

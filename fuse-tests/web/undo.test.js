@@ -104,7 +104,7 @@ test("a token sees the entries below its path, and cannot undo", async () => {
   for (const rights of ["read", "write"]) {
     const guest = await newPage();
     await guest.goto(new URL("/", page.url()).href);
-    await guest.getByLabel("Or enter a token").fill(cli("laptop", "token", "create", rights, "--rights", rights, "--path", "/recipes"));
+    await guest.getByLabel("Or enter a token").fill(cli("laptop", "token", "create", rights, "--rights", rights, "--path", "/recipes", "--history"));
     await follow(button("Sign in", guest));
     for (const view of ["history", `change?entry=${entry}`]) {
       assert.equal(await go(guest, view), 200);

@@ -7,7 +7,7 @@ use harness::git::{commit_all, git, rev};
 use harness::mirrors::{add_mirror, send_webhook, serve_git, server_repository, wait_for_mirror};
 use harness::net::{TestNetwork, cell_with};
 use harness::observers::{
-    BackgroundProcess, curl_route, fetch_route, summary, url_token_header, wait_for_health,
+    BackgroundProcess, curl_route, fetch_route, own_token_header, summary, wait_for_health,
 };
 use harness::{SOON, TestCluster, wait_converged, wait_until};
 use serde_json::Value;
@@ -21,7 +21,7 @@ fn a_partition_shows_in_events_health_and_metrics() {
     let lab = TestCluster::new();
     let nodes = cell_with(&net, &lab, &["--plain-http"]);
     let [n1, n2, n3] = &nodes[..] else { panic!() };
-    let token = url_token_header(n1, &[]);
+    let token = own_token_header(n1);
     let mut curl = curl_route(n1, "/v1/events?since=start");
     let near = BackgroundProcess::spawn(curl.args(["-H", &token]), lab.path("near"));
     let far = BackgroundProcess::watch(n3.state(), &["--since", "start"], lab.path("far"));

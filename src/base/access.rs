@@ -138,8 +138,8 @@ impl AccessGrant {
     pub fn require_whole_volume(&self, volume: &VolumeName) -> Result<(), String> {
         let why = if self.covers(volume, &self.path) {
             if self.path.is_root() {
- return self.require_history();
- }
+                return self.require_history();
+            }
             "this token is confined to a path, but a commit covers the whole tree: use \
                  /v1/files, or run `cellfs token create NAME` without --path"
         } else {

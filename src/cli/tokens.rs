@@ -160,7 +160,9 @@ fn revoke(name: String, show: &OutputArgs) -> CommandResult<()> {
     let consequence = "they accept the token until they reconnect";
     note_members(&response.unreached, consequence);
     if !response.own_tokens.is_empty() {
-        print_note("That ends the addresses of all volumes with these rights. `cellfs volume url` prints new ones.");
+        print_note(
+            "That ends the addresses of all volumes with these rights. `cellfs volume url` prints new ones.",
+        );
     }
     let report = json!({ "name": name, "unreached": response.unreached });
     show.print(&report, |_| print_line(format!("revoked {name}")))

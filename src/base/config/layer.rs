@@ -101,7 +101,7 @@ pub struct ConfigLayer {
     #[arg(long, help_heading = NETWORK, value_name = "IP[/BITS]")]
     #[serde(deserialize_with = "one_or_many")]
     pub trusted_proxy: Option<Vec<String>>,
-    /// Let clients on loopback use plain HTTP, and read the status without a token. Set it to false if a
+    /// Let clients on loopback use plain HTTP, and read the metrics without a token. Set it to false if a
     /// tunnel such as `ssh -R` brings other machines to loopback. Remembered for later starts [default: true]
     #[arg(long, help_heading = NETWORK)]
     pub trust_loopback: Option<bool>,

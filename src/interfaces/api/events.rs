@@ -105,14 +105,15 @@ fn encode(page: &EventPage) -> Bytes {
     text.into()
 }
 
-fn parse_query(request: &ApiRequest, grant: &AccessGrant) -> ApiResult<EventQuery> {
+fn parse_query(request: &ApiRequest, grant: &AccessGrant, files: &Files) -> ApiResult<EventQuery> {
     let path = VolumePath::new(request.query.bytes("path").unwrap_or_default());
     // A browser repeats the first URL when it reconnects, so the header is more recent.
     let resumed = request.head.headers.get("last-event-id");
     let resumed = resumed.map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
     let since = request.query.parsed("since", str::parse::<String>)?;
+    let volume = request.query.parsed("volume", str::parse)?;
     let query = EventQuery {
-        volume: request.query.parsed("volume", str::parse)?,
+        volume: volume.map(|name| files.volume_id(name)),
         path: path
             .map_err(|why| ApiError::bad_request(why, "give a path from the volume's root"))?,
         members: request.query.flag("members")?,
@@ -139,7 +140,7 @@ impl ApiGateway {
         let credentials = request.credentials();
         let grant = self.files.authorize(&credentials, AccessRights::Read)?;
         self.files.check_history(&credentials)?;
-        let mut query = parse_query(request, &grant)?;
+        let mut query = parse_query(request, &grant, &self.files)?;
         let slot = self.event_streams.clone().try_acquire_owned();
         let slot = slot.map_err(|_| {
             let error = format!("the node has reached its limit of {STREAMS_MAX} event streams");

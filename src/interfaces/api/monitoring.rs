@@ -68,7 +68,10 @@ impl ApiGateway {
             HealthColor::Red => StatusCode::SERVICE_UNAVAILABLE,
         };
         if client == MonitoringClient::Anonymous {
-            return Ok(json(status, &serde_json::json!({ "status": report.status })));
+            return Ok(json(
+                status,
+                &serde_json::json!({ "status": report.status }),
+            ));
         }
         let json = serde_json::to_string(&report).map_err(ApiError::failed)?;
         Ok(build_response(status, "application/json", json + "\n"))

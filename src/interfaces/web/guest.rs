@@ -72,7 +72,11 @@ pub(super) fn turn_away(
                 "this link needs the right password",
             );
             let mut response = render(&error.hint("any user name will do. A browser asks again when you reload, and curl needs `-u guest`"));
-            http::set_header(&mut response, header::WWW_AUTHENTICATE, format_challenge(secret));
+            http::set_header(
+                &mut response,
+                header::WWW_AUTHENTICATE,
+                format_challenge(secret),
+            );
             response
         }
         LinkRefusal::TooManyGuesses(wait) => {

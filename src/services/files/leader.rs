@@ -67,7 +67,8 @@ impl AcceptedLeader {
         let demand = call.demand;
         let awaits_path_levels = call.awaits_path_levels;
         let exchange = async {
-            link.send_json((demand, awaits_path_levels, operation)).await?;
+            link.send_json((demand, awaits_path_levels, operation))
+                .await?;
             // A leader that refuses early stops reading, and its answer says why.
             if link.send_bodies(bodies).await.is_err() {
                 let _perhaps_closed = link.finish().await;

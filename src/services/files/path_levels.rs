@@ -55,12 +55,14 @@ impl LevelWatch {
         let before = self.before;
         let list = move |_: &FilesStore| {
             Ok(match changes {
-                Some(changes) => list_edited_levels(&before, &after, &changes)?,
+                Some(changes) => list_edited_levels(&volume, &before, &after, &changes)?,
                 None => list_changed_levels(&volume, &before, &after)?,
             })
         };
         let writes = self.store.read_on_disk(list).await?;
         let levels = &self.store.levels;
-        Ok(levels.confirm_levels(&self.volume, &view, writes, deadline).await?)
+        Ok(levels
+            .confirm_levels(&self.volume, &view, writes, deadline)
+            .await?)
     }
 }

@@ -556,7 +556,9 @@ impl FilesBackend for Arc<FilesStore> {
                         .flat_map(|change| [&change.path].into_iter().chain(change.destination()));
                     let mode = self.ordering.mode_for(volume, paths);
                     if call.awaits_path_levels {
-                        watched = self.watch_levels(volume).map(|watch| (watch, changes.clone()));
+                        watched = self
+                            .watch_levels(volume)
+                            .map(|watch| (watch, changes.clone()));
                     }
                     let request_id = call.request_id.clone();
                     let grant = grant.clone();

@@ -96,7 +96,11 @@ impl<'a> ViewLevels<'a> {
     }
 
     /// Like [`Self::add_write`], and also for each file below the path.
-    fn add_subtree(&mut self, path: &VolumePath, writes: &mut Vec<WriteWithLevel>) -> VolumeResult<()> {
+    fn add_subtree(
+        &mut self,
+        path: &VolumePath,
+        writes: &mut Vec<WriteWithLevel>,
+    ) -> VolumeResult<()> {
         self.add_write(path.as_bytes(), writes)?;
         let view = self.view;
         let objects = &*view.stage;
@@ -184,12 +188,14 @@ pub fn level_at(view: &View, path: &VolumePath) -> VolumeResult<Option<Consisten
 /// # Errors
 /// Fails if a view cannot be read.
 pub fn list_edited_levels(
+    volume: &Volume,
     before: &View,
     after: &View,
     changes: &[PathChange],
 ) -> VolumeResult<Vec<WriteWithLevel>> {
     let mut old_levels = ViewLevels::new(before);
     let mut levels = ViewLevels::new(after);
+    let mut paths = ViewPathResolver::new(volume, after);
     let mut writes = Vec::new();
     for change in changes {
         match change.edit {
@@ -198,7 +204,12 @@ pub fn list_edited_levels(
                 old_levels.add_subtree(&change.path, &mut writes)?;
             }
             _ if change.path.is_root() => {}
-            _ => levels.add_write(change.path.as_bytes(), &mut writes)?,
+            _ => {
+                levels.add_write(change.path.as_bytes(), &mut writes)?;
+                for hard_link in paths.other_names(change.path.as_bytes())? {
+                    levels.add_write(&hard_link, &mut writes)?;
+                }
+            }
         }
         if let Some(to) = change.destination() {
             levels.add_subtree(to, &mut writes)?;

@@ -142,6 +142,12 @@ pub fn url_token_header(node: &RunningNode, flags: &[&str]) -> String {
     format!("Authorization: Bearer {token}")
 }
 
+/// Returns the `Authorization` header for the node's own write token, which covers all volumes.
+pub fn own_token_header(node: &RunningNode) -> String {
+    let token = crate::curl::CurlClient::writer(node).token;
+    format!("Authorization: Bearer {token}")
+}
+
 /// Waits until `cellfs status --check` has a color and exactly the given codes.
 pub fn wait_for_health(node: &RunningNode, color: &str, codes: &[&str]) {
     let check = || node.try_cli(&["status", "--check", "--json"]);

@@ -141,7 +141,9 @@ impl TokenService {
         });
         table.add(self, |this, command: NewTokenCommand| async move {
             let terms = TokenTerms {
-                present_only: command.present_only.unwrap_or_else(|| !command.path.is_root()),
+                present_only: command
+                    .present_only
+                    .unwrap_or_else(|| !command.path.is_root()),
                 ..TokenTerms::default()
             };
             let secret = format_secret(&random_bytes()?);
@@ -162,7 +164,11 @@ impl TokenService {
                 this.members.require_writer()?;
             }
             let volume = command.volume.unwrap_or_else(|| this.volumes.default_id());
-            let own = if command.write { OwnToken::Write } else { OwnToken::Read };
+            let own = if command.write {
+                OwnToken::Write
+            } else {
+                OwnToken::Read
+            };
             this.url_with_token(&volume, own, command.host.as_deref())
         });
     }
