@@ -69,10 +69,13 @@ pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
         1 => "the export is incomplete: 1 problem is listed".to_owned(),
         count => format!("the export is incomplete: {count} problems are listed"),
     };
-    Err(CommandError::failed(what).hint(
+    let hint = if report.lacks_content() {
         "a running node fetches missing content from other members; or export on another node, or \
-         an earlier state with --at",
-    ))
+         an earlier state with --at"
+    } else {
+        "the target has refused these entries or attributes; export to another file system"
+    };
+    Err(CommandError::failed(what).hint(hint))
 }
 
 /// Runs `work`, and shows the progress that it reports.

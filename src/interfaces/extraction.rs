@@ -119,9 +119,23 @@ pub struct ExtractionReport {
     pub problems: Vec<ExtractionRemark>,
     /// What else the user should know.
     pub notes: Vec<ExtractionRemark>,
+    /// How many of the problems the target has caused.
+    #[serde(skip)]
+    target_problems: usize,
 }
 
 impl ExtractionReport {
+    /// Returns whether some problem lies in the volume, and not in the target.
+    #[must_use]
+    pub fn lacks_content(&self) -> bool {
+        self.problems.len() > self.target_problems
+    }
+
+    fn add_target_problem(&mut self, path: &VolumePath, reason: impl ToString) {
+        self.add_problem(Some(path), reason);
+        self.target_problems += 1;
+    }
+
     fn add_problem(&mut self, path: Option<&VolumePath>, reason: impl ToString) {
         self.problems.push(ExtractionRemark::new(path, reason));
     }
@@ -446,6 +460,14 @@ fn choose_volume(named: Option<&VolumeName>, all: &[VolumeName]) -> CommandResul
     })
 }
 
+/// What an item has become in the target.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WrittenEntry {
+    Inode,
+    /// A further name of a file, which gets its attributes through its first name.
+    HardLink,
+}
+
 /// Writes the items of a plan.
 struct ExtractionRun<'a> {
     reader: ExtractionContentReader,
@@ -462,6 +484,7 @@ impl ExtractionRun<'_> {
         self.progress.total = items.len();
         let mut first_names = HashMap::new();
         let mut written = Vec::new();
+let mut without_attributes = Vec::new();
         for item in items {
             (self.show)(self.progress);
             self.progress.entries += 1;
@@ -469,12 +492,12 @@ impl ExtractionRun<'_> {
                 .identity
                 .and_then(|identity| first_names.get(&identity).copied());
             match self.write(item, first_name) {
-                Ok(()) if matches!(item.content, ItemContent::Directory) => {
-                    self.report.directories += u64::from(!item.path.is_root());
+                Ok(_) if matches!(item.content, ItemContent::Directory) => { self.report.directories += u64::from(!item.path.is_root());
+without_attributes.push(item);
                     written.push(item);
                 }
-                Ok(()) => {
-                    written.push(item);
+                Ok(entry) => { if entry == WrittenEntry::Inode && self.is_verified() { without_attributes.push(item); }
+written.push(item);
                     self.report.files += 1;
                     if let Some(identity) = item.identity {
                         first_names.entry(identity).or_insert(&item.path);
@@ -488,17 +511,16 @@ impl ExtractionRun<'_> {
         // The modes may forbid reading, so a verification precedes them.
         if self.is_verified() {
             self.verify_all(&written)?;
-        } else {
-            written.retain(|item| matches!(item.content, ItemContent::Directory));
         }
 
         // Directories come last and from the inside out: creating an entry changes the time of its
         // directory, inherits a default ACL, and needs the permission to write.
-        for item in written.iter().rev() {
+        for item in without_attributes.iter().rev() {
             self.target.set_attributes(&item.path, &item.attributes);
         }
         (self.show)(self.progress);
-        self.target.finish(&mut self.report)?;
+        self.target.sync_entry(&self.names.dir);
+self.target.finish(&mut self.report)?;
         Ok(self.report)
     }
 
@@ -518,12 +540,12 @@ impl ExtractionRun<'_> {
             (self.show)(self.progress);
             self.progress.entries += 1;
             let reason = match self.is_on_disk(item) {
-                Ok(true) => continue,
-                Ok(false) => "the exported entry differs from the folder's".to_owned(),
-                Err(ContentFailure::Write(error)) => format!("cannot read it back: {error}"),
-                Err(failure) => failure.to_string(),
-            };
-            self.report.add_problem(Some(&item.path), reason);
+Ok(true) => continue,
+Ok(false) => "the exported entry differs from the folder's".to_owned(),
+Err(ContentFailure::Write(error)) => format!("cannot read it back: {error}"),
+Err(failure) => { self.report.add_problem(Some(&item.path), failure); continue; }
+};
+self.report.add_target_problem(&item.path, reason);
         }
         Ok(())
     }
@@ -589,21 +611,17 @@ impl ExtractionRun<'_> {
     fn write(
         &mut self,
         item: &ExtractionItem,
-        first_name: Option<&VolumePath>,
-    ) -> Result<(), ContentFailure> {
+        first_name: Option<&VolumePath>, ) -> Result<WrittenEntry, ContentFailure> {
         let path = &item.path;
         if path.starts_with(&self.names.dir) {
             self.target.ensure_directory(&self.names.dir)?;
         }
         if let Some(first_name) = first_name {
-            let Err(error) = self.target.link(first_name, path) else {
-                return Ok(());
-            };
-            let reason = format!("written as a copy, because a hard link failed: {error}");
-            self.report.add_problem(Some(path), reason);
+            let Err(error) = self.target.link(first_name, path) else { return Ok(WrittenEntry::HardLink); };
+            let reason = format!("written as a copy, because a hard link failed: {error}"); self.report.add_target_problem(path, reason);
         }
         match &item.content {
-            ItemContent::Directory => return Ok(self.target.create_directory(path)?),
+            ItemContent::Directory => { self.target.create_directory(path)?; return Ok(WrittenEntry::Inode); }
             ItemContent::Special(kind, device) => self.target.create_node(path, *kind, *device)?,
             ItemContent::Symlink(source) => {
                 let text = self.reader.read_link(source)?;
@@ -615,9 +633,8 @@ impl ExtractionRun<'_> {
             }
         }
         if !self.is_verified() {
-            self.target.set_attributes(path, &item.attributes);
-        }
-        Ok(())
+            self.target.set_attributes(path, &item.attributes); }
+Ok(WrittenEntry::Inode)
     }
 
     fn report_failure(&mut self, item: &ExtractionItem, failure: ContentFailure) {
@@ -629,8 +646,8 @@ impl ExtractionRun<'_> {
                 .allocate(name.as_ref().map_or(&[][..], |name| name.as_bytes()));
             let kept = self.target.ensure_directory(&self.names.dir);
             let kept = kept.and_then(|()| self.target.name_file(&place));
-            problem.saved_as = kept.is_ok().then_some(place);
-        }
+            if kept.is_ok() { self.target.sync_entry(&place); problem.saved_as = Some(place); } }
+self.report.target_problems += usize::from(matches!(failure, ContentFailure::Write(_)));
         self.target.discard_file();
         self.report.problems.push(problem);
     }

@@ -334,10 +334,12 @@ impl FolderExport<'_> {
         let report = with_progress(|show| extract_verified(&self.options(), &self.area.dir, show))?;
         if !report.problems.is_empty() {
             print_remarks(&report);
-            let hint = format!(
-                "only a running node fetches missing content; {}, as far as they can be read",
-                suggest_plain_export(self.folder.volume.as_str())
-            );
+            let plain = suggest_plain_export(self.folder.volume.as_str());
+let hint = if report.lacks_content() {
+format!("only a running node fetches missing content; {plain}, as far as they can be read")
+} else {
+format!("the disk of the folder has refused these entries or attributes; {plain}")
+};
             let what = "the export has the listed problems, so the folder stays";
             return Err(CommandError::failed(what).hint(hint));
         }

@@ -27,6 +27,7 @@ use super::{ExtractionRemark, ExtractionReport};
 
 const ACL_NAMES: [&[u8]; 2] = [b"system.posix_acl_access", b"system.posix_acl_default"];
 const OWNER: &str = "owner";
+const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 const PRIVATE_DIR: Mode = Mode::RWXU;
 const PRIVATE_FILE: Mode = Mode::RUSR.union(Mode::WUSR);
 
@@ -81,6 +82,25 @@ pub(super) fn check_destination(given: &Path, state: &Path) -> CommandResult<Pat
     Ok(dir)
 }
 
+/// Returns whether a directory lies in a FUSE file system, whose program never learns of a `syncfs`.
+fn is_on_fuse(dir: impl AsFd) -> bool {
+    rustix::fs::fstatfs(dir).is_ok_and(|found| found.f_type == FUSE_SUPER_MAGIC)
+}
+
+/// Opens a file or a directory for `fsync`. No other entry can be synced.
+fn open_for_sync(dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<Option<File>> {
+    let stat = match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::NOENT) => return Ok(None),
+        stat => stat?,
+    };
+    let kind = FileType::from_raw_mode(stat.st_mode);
+    if ![FileType::RegularFile, FileType::Directory].contains(&kind) {
+        return Ok(None);
+    }
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(Some(rustix::fs::openat(dir, name, flags, Mode::empty())?.into()))
+}
+
 /// The directory that an extraction fills.
 pub(super) struct ExtractionTarget {
     dir: PathBuf,
@@ -90,6 +110,10 @@ pub(super) struct ExtractionTarget {
     unfinished: String,
     /// For each attribute that could not be set and each cause: the first path, and the count.
     unset: BTreeMap<(String, i32), (VolumePath, u64)>,
+/// Whether each file and directory needs an `fsync` of its own.
+syncs_each_entry: bool,
+/// The first such `fsync` that has failed.
+sync_failure: Option<io::Error>,
 }
 
 impl ExtractionTarget {
@@ -105,8 +129,7 @@ impl ExtractionTarget {
             let _ = rustix::fs::fremovexattr(&root, name);
         }
         Ok(Self {
-            dir: dir.to_owned(),
-            root,
+            dir: dir.to_owned(), syncs_each_entry: is_on_fuse(&root), sync_failure: None, root,
             trail: OpenDirectoryTrail::default(),
             unfinished: format!(".cellfs-unfinished-{:x}", clock::now_ns()),
             unset: BTreeMap::new(),
@@ -206,8 +229,32 @@ impl ExtractionTarget {
         Ok(file.into())
     }
 
-    /// Sets as many of the attributes as possible. [`Self::finish`] reports the others.
+    /// Makes an entry durable, unless the `syncfs` of [`Self::finish`] does so.
+    pub(super) fn sync_entry(&mut self, path: &VolumePath) {
+        self.sync_after(path, |_| ());
+    }
+
+    /// Opens the entry before `change`, because a new mode may forbid that.
+    fn sync_after(&mut self, path: &VolumePath, change: impl FnOnce(&mut Self)) {
+        if !self.syncs_each_entry {
+            return change(self);
+        }
+        let located = self.trail.locate(&self.root, path);
+        let opened = located.and_then(|(dir, name)| open_for_sync(dir, &name));
+        change(self);
+        let synced = opened.and_then(|entry| entry.map_or(Ok(()), |entry| entry.sync_all()));
+        if let Err(error) = synced {
+            let what = format!("cannot sync /{path}: {error}");
+            self.sync_failure.get_or_insert_with(|| io::Error::new(error.kind(), what));
+        }
+    }
+
+    /// Sets as many of the attributes as possible, as the last change of an entry. [`Self::finish`] reports the others.
     pub(super) fn set_attributes(&mut self, path: &VolumePath, attributes: &ItemAttributes) {
+        self.sync_after(path, |this| this.try_attributes(path, attributes));
+    }
+
+    fn try_attributes(&mut self, path: &VolumePath, attributes: &ItemAttributes) {
         let failures = match self.trail.locate(&self.root, path) {
             Ok((dir, name)) => {
                 // Extended attributes of links and special files can only be set by path.
@@ -241,14 +288,22 @@ impl ExtractionTarget {
             // A user namespace refuses an id that it does not map as invalid.
             let lacks_privilege =
                 !is_root && errno == Errno::PERM || what == OWNER && errno == Errno::INVAL;
-            let remark = ExtractionRemark::new(Some(&path), reason);
             if lacks_privilege {
-                report.notes.push(remark);
-            } else {
-                report.problems.push(remark);
-            }
-        }
-        Ok(rustix::fs::syncfs(&self.root)?)
+report.notes.push(ExtractionRemark::new(Some(&path), reason));
+} else {
+report.add_target_problem(&path, reason);
+}
+}
+
+if let Some(failure) = self.sync_failure {
+return Err(failure);
+}
+// The extraction may have created the directories above its own.
+let parents = self.dir.ancestors().skip(1).map_while(|dir| File::open(dir).ok());
+for parent in parents.take_while(|parent| is_on_fuse(parent)) {
+parent.sync_all()?;
+}
+Ok(rustix::fs::syncfs(&self.root)?)
     }
 }
 
