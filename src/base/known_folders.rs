@@ -108,6 +108,25 @@ impl<'a> KnownFolders<'a> {
         })
     }
 
+    /// Notes that folders have new paths. Each pair has the former path and the present one.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn note_moves(self, moves: &[(PathBuf, PathBuf)]) -> io::Result<()> {
+        let find_move = |folder: &KnownFolder| moves.iter().find(|(from, _)| from == folder.dir());
+        self.update(|folders| {
+            let is_replaced = |folder: &KnownFolder| moves.iter().any(|(_, to)| to == folder.dir());
+            folders.retain(|folder| find_move(folder).is_some() || !is_replaced(folder));
+            for folder in folders {
+                if let Some((_, to)) = find_move(folder) {
+                    folder.dir = to.into();
+                    // Another cell may once have had the new path.
+                    folder.mounted_ms = clock::now_ms();
+                }
+            }
+        })
+    }
+
     /// Removes a directory from the list.
     ///
     /// # Errors

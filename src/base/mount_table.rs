@@ -18,6 +18,8 @@ pub const SOURCE_PREFIX: &str = "cellfs:";
 /// One line of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountEntry {
+/// The number of the mount, which stays when the mount point gets another path. The kernel reuses it.
+pub id: String,
     /// The device number as `major:minor`. Bind mounts of one folder share it.
     pub device: String,
     /// The mount point.
@@ -59,7 +61,8 @@ pub fn parse(table: &[u8]) -> Vec<MountEntry> {
     let lines = table.split(|byte| *byte == b'\n');
     let entries = lines.filter_map(|line| {
         let mut fields = line.split(|byte| *byte == b' ');
-        let device = text(fields.nth(2)?);
+        let id = text(fields.next()?);
+let device = text(fields.nth(1)?);
         let dir = unescape(fields.nth(1)?).into();
         let mut options = MountOptions::default();
         for word in text(fields.next()?).split(',') {
@@ -73,8 +76,7 @@ pub fn parse(table: &[u8]) -> Vec<MountEntry> {
             options.dir_sync |= word == b"dirsync";
             options.allow_other |= word == b"allow_other";
         }
-        Some(MountEntry {
-            device,
+        Some(MountEntry { id, device,
             dir,
             fs_type,
             source,

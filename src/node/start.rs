@@ -401,7 +401,7 @@ async fn start_services(
     ssh.serve(SshGateway::new(node, site.clone()), &node.cell.jobs);
     serve_http(node, port.listener, site);
     node.start_mirrors();
-    state_check::watch_files(&node.cell.jobs, &node.cell.options.state);
+    state_check::watch_files(&node.cell.jobs, &node.cell.options.state, &node.folders);
     let control = ControlServer::bind(lock)
         .map_err(|e| CommandError::failed(format!("control socket: {e}")))?;
     let control = Arc::new(control);

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -13,6 +14,7 @@ use cellfs_base::state_origin::StateOrigin;
 use cellfs_base::stop_record::StopRecord;
 use cellfs_base::{durable, tasks};
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_interfaces::fuse::folders::FolderTable;
 use cellfs_services::members::standing::NodeStanding;
 use cellfs_services::ordering::{distrust_log, replace_lost_log};
 use cellfs_services::volumes::awaited::AwaitedMarks;
@@ -101,16 +103,21 @@ fn repair_or_note_shallow_file(state: &Path, path: &Path) -> io::Result<()> {
     DamageNotes::in_dir(state).add(&note)
 }
 
-/// Keeps the list of expected files up to date while the node runs.
-pub(super) fn watch_files(jobs: &Jobs, state: &Path) {
+/// Keeps the lists of expected files and of remembered folders up to date while the node runs.
+pub(super) fn watch_files(jobs: &Jobs, state: &Path, folders: &Arc<FolderTable>) {
     let state = state.to_owned();
-    jobs.spawn("state-files", move || renew_expected_files(state.clone()));
+    let folders = folders.clone();
+    jobs.spawn("state-files", move || renew_lists(state.clone(), folders.clone()));
 }
 
-async fn renew_expected_files(state: PathBuf) {
+async fn renew_lists(state: PathBuf, folders: Arc<FolderTable>) {
     loop {
         let state = state.clone();
-        let renewal = tasks::spawn_blocking(move || expected::renew(&state, NodeActivity::Running));
+        let folders = folders.clone();
+        let renewal = tasks::spawn_blocking(move || {
+            folders.follow_moves();
+            expected::renew(&state, NodeActivity::Running)
+        });
         // Other jobs report a disk that is full or fails.
         if let Ok(Err(error)) = jobs::round(renewal).await {
             tracing::debug!(%error, "cannot renew the list of expected files");

@@ -14,7 +14,7 @@ mod watchers;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
@@ -47,6 +47,7 @@ struct ChangeQueue {
 pub(super) struct WatchEvents {
     pub(super) script: ReplayScript,
     helper: HelperProcess,
+mount_point: Mutex<PathBuf>,
     /// Read-locked during each call of the helper; see [`Self::between_calls`].
     calling: RwLock<()>,
     queue: Mutex<ChangeQueue>,
@@ -61,11 +62,12 @@ impl WatchEvents {
         dir: &Path,
         kernel: Notifier,
     ) -> io::Result<()> {
-        let events = self.clone();
+        self.set_mount_point(dir);
+let events = self.clone();
         let dir = dir.to_owned();
         let run = move || {
             let device = watchers::device_of(&dir);
-            let mut replayer = EventReplayer::new(&events, fs, &dir, kernel);
+            let mut replayer = EventReplayer::new(&events, fs, kernel);
             while let Some(batch) = events.next_batch() {
                 // Searching after the change finds every watch that existed before the change.
                 let began = Instant::now();
@@ -80,6 +82,15 @@ impl WatchEvents {
             .name("fuse-events".to_owned())
             .spawn(run)
             .map(drop)
+    }
+
+    /// Sets the path by which the helper reaches the folder.
+    pub(super) fn set_mount_point(&self, dir: &Path) {
+        dir.clone_into(&mut lock(&self.mount_point));
+    }
+
+    fn mount_point(&self) -> PathBuf {
+        lock(&self.mount_point).clone()
     }
 
     fn lock(&self) -> MutexGuard<'_, ChangeQueue> {

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::consistency::ConsistencyLevel;
+use cellfs_base::known_folders::KnownFolders;
 use cellfs_base::mount_options::MountOptions;
+use cellfs_base::mount_table;
 use cellfs_base::path::quote_for_shell;
 use cellfs_base::sync::lock;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -29,7 +31,7 @@ pub struct FolderTable {
     mounting: Mutex<()>,
     last_mount: AtomicU64,
     devices: FolderDevices,
-}
+state: PathBuf, }
 
 impl FolderTable {
     /// Creates the empty table of the node whose state directory is `state`.
@@ -39,7 +41,7 @@ impl FolderTable {
             mounts: Mutex::default(),
             mounting: Mutex::default(),
             last_mount: AtomicU64::default(),
-            devices: FolderDevices::load(state),
+            devices: FolderDevices::load(state), state: state.to_owned(),
         }
     }
 
@@ -49,8 +51,31 @@ impl FolderTable {
         lock(&self.mounts).push(mount);
     }
 
+    /// Finds the folders that have a new path, as after the renaming of a directory above them, and remembers it. Blocking.
+    pub fn follow_moves(&self) {
+        let mut mounts = lock(&self.mounts);
+        if mounts.is_empty() {
+            return;
+        }
+        let table = mount_table::read().unwrap_or_default();
+        let mut moves = Vec::new();
+        for mount in mounts.iter_mut() {
+            if let Some(former) = mount.follow_move(&table) {
+                tracing::info!(from = %former.display(), to = %mount.dir().display(), "a folder has a new path");
+                self.devices.note_mounted(mount.dir());
+                moves.push((former, mount.dir().to_owned()));
+            }
+        }
+        if !moves.is_empty()
+            && let Err(error) = KnownFolders::of(&self.state).note_moves(&moves)
+        {
+            tracing::warn!(%error, "cannot remember the new path of a folder");
+        }
+    }
+
     /// Describes the directory below a folder, or returns `None` if that is out of reach. Blocking.
     pub fn report_covered(&self, dir: &Path) -> CommandResult<Option<CoveredReport>> {
+self.follow_moves();
         let mounts = lock(&self.mounts);
         let found = mounts.iter().rfind(|mount| mount.dir() == dir);
         let mount = found.ok_or_else(|| not_mounted(dir))?;
@@ -63,6 +88,7 @@ impl FolderTable {
 
     /// Blocking.
     fn describe_hidden_markers(&self) -> Vec<String> {
+self.follow_moves();
         let to_parts = |mount: &FuseMount| {
             let covered = mount.covered().filter(|_| mount.is_attached())?;
             Some((mount.dir().to_owned(), covered, mount.volume().clone()))
@@ -103,6 +129,7 @@ impl FolderTable {
 
     /// Unmounts a folder and commits pending writes. Blocking.
     pub fn unmount(&self, dir: &Path) -> CommandResult<()> {
+self.follow_moves();
         let found = lock(&self.mounts).extract_if(.., |m| m.dir() == dir).next();
         let m = found.ok_or_else(|| not_mounted(dir))?;
         let v = m.volume().clone();
@@ -124,6 +151,7 @@ impl FolderTable {
     }
 
     fn retain_mounts(&self, keep: impl Fn(&FuseMount) -> bool) {
+self.follow_moves();
         let ended = Vec::from_iter(lock(&self.mounts).extract_if(.., |m| !keep(m)));
         for m in ended {
             if let Err(e) = m.unmount() {
@@ -140,6 +168,7 @@ impl FolderTable {
 
 impl MountedFolders for FolderTable {
     fn list(&self) -> Vec<MountStatus> {
+self.follow_moves();
         lock(&self.mounts).iter().map(describe).collect()
     }
 
@@ -154,6 +183,7 @@ impl MountedFolders for FolderTable {
     }
 
     fn list_hiding_files(&self) -> Vec<PathBuf> {
+self.follow_moves();
         let mut all = Vec::new();
         for mount in lock(&self.mounts).iter() {
             if let Some(covered) = mount.covered().filter(|_| mount.is_attached()) {
@@ -196,6 +226,7 @@ impl MountedFolders for FolderTable {
     }
 
     fn unmount_all(&self) {
+self.follow_moves();
         let all = std::mem::take(&mut *lock(&self.mounts));
         for m in all {
             let dir = m.dir().to_owned();

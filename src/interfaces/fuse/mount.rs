@@ -246,7 +246,14 @@ impl FuseMount {
         self.shared.gate.is_empty()
     }
 
-    /// Returns the mount point.
+    /// Looks up the mount point in `table`. Returns the former path if the folder has another one now.
+    pub(super) fn follow_move(&mut self, table: &[mount_table::MountEntry]) -> Option<PathBuf> {
+        let dir = self.shared.mount.locate(table).filter(|dir| *dir != self.dir)?;
+        self.shared.events.set_mount_point(&dir);
+        Some(std::mem::replace(&mut self.dir, dir))
+    }
+
+    /// Returns the mount point, as the node has last seen it.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir

@@ -1,11 +1,11 @@
-//! The current options of a mount, and whether it is still attached.
+//! The current options and the place of a mount, and whether it is still attached.
 //!
 //! The kernel's mount table is the authority, because `umount` and `mount -o remount` do not tell
 //! the node. The table is parsed again only after the kernel signals a change. Threads: any.
 
 use std::fs::File;
 use std::os::fd::AsFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
 use cellfs_base::mount_options::MountOptions;
@@ -15,13 +15,24 @@ use cellfs_base::sys;
 
 #[derive(Debug, Default)]
 struct CachedMountState {
-    /// The open mount table and this mount's first entry in it. `None` without `/proc`.
+    /// The open mount table and this mount's entry in it, at the last known place. `None` without `/proc`.
     source: Option<(File, MountEntry)>,
     options: MountOptions,
     /// `nodiratime` was requested but could not be passed to the kernel.
     emulates_no_dir_atime: bool,
     is_detached: bool,
     is_outdated: bool,
+}
+
+impl CachedMountState {
+    /// Finds the mount in a table, wherever it is now.
+    fn find_in<'a>(&self, table: &'a [MountEntry]) -> Option<&'a MountEntry> {
+        let (_, known) = self.source.as_ref()?;
+        let same_folder = || table.iter().filter(|entry| entry.device == known.device);
+        // After an unmount, a new bind mount of the folder can get the same id.
+        let by_id = same_folder().find(|entry| entry.id == known.id && !self.is_detached);
+        by_id.or_else(|| same_folder().find(|entry| entry.dir == known.dir))
+    }
 }
 
 /// Follows one mount in the kernel's mount table.
@@ -46,14 +57,12 @@ impl MountState {
     fn current(&self) -> MutexGuard<'_, CachedMountState> {
         let mut guard = lock(&self.0);
         let state = &mut *guard;
-        if let Some((table, first)) = &state.source {
+        if let Some((table, _)) = &state.source {
             state.is_outdated |= sys::has_priority_event(table.as_fd());
             if state.is_outdated
                 && let Some(all) = mount_table::read()
             {
-                let entry = all
-                    .iter()
-                    .find(|e| e.device == first.device && e.dir == first.dir);
+                let entry = state.find_in(&all);
                 state.is_outdated = false;
                 state.is_detached = entry.is_none();
                 state.options = entry.map_or(state.options, |entry| entry.options);
@@ -61,6 +70,14 @@ impl MountState {
             }
         }
         guard
+    }
+
+    /// Returns the mount point according to `table`. The kernel signals no change when a directory above it is renamed.
+    pub(super) fn locate(&self, table: &[MountEntry]) -> Option<PathBuf> {
+        let mut state = self.current();
+        let entry = state.find_in(table)?;
+        state.source.as_mut()?.1 = entry.clone();
+        Some(entry.dir.clone())
     }
 
     pub(super) fn is_attached(&self) -> bool {

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 
 use cellfs_base::event_helper::{HelperCall, HelperPath, HelperRequest};
 use cellfs_base::name::EntryName;
@@ -32,7 +31,6 @@ type ScriptedNames = Vec<(NameKey, ScriptedEntry)>;
 pub(super) struct EventReplayer<'a> {
     events: &'a WatchEvents,
     fs: VolumeFs,
-    mount: &'a Path,
     kernel: Notifier,
     /// The watched inodes that have or had each name.
     watched_at: BTreeMap<NameKey, BTreeSet<InodeNumber>>,
@@ -44,14 +42,11 @@ impl<'a> EventReplayer<'a> {
     pub(super) fn new(
         events: &'a WatchEvents,
         fs: VolumeFs,
-        mount: &'a Path,
         kernel: Notifier,
     ) -> Self {
         Self {
             events,
-            fs,
-            mount,
-            kernel,
+            fs, kernel,
             watched_at: BTreeMap::new(),
             former_names: HashMap::new(),
         }
@@ -71,7 +66,7 @@ impl<'a> EventReplayer<'a> {
         if let Err(error) = raised.and_then(|()| self.look_up_moved_directories(batch))
             && error.kind() != io::ErrorKind::Interrupted
         {
-            tracing::warn!(%error, mount = %self.mount.display(), "cannot raise inotify events: the helper process failed");
+            tracing::warn!(%error, mount = %self.events.mount_point().display(), "cannot raise inotify events: the helper process failed");
         }
         if watched.is_empty() {
             self.events.helper.stop(&self.events.script);
@@ -98,7 +93,7 @@ impl<'a> EventReplayer<'a> {
                 break;
             };
             let request = HelperRequest {
-                mount: self.mount.as_os_str().as_bytes().to_vec(),
+                mount: self.events.mount_point().as_os_str().as_bytes().to_vec(),
                 path: HelperPath { dirs, name },
                 call: HelperCall::LookUp,
             };
@@ -260,7 +255,7 @@ impl<'a> EventReplayer<'a> {
         let Some(path) = self.path_to(change, &mut names) else {
             return Ok(false);
         };
-        let mount = self.mount.as_os_str().as_bytes().to_vec();
+        let mount = self.events.mount_point().as_os_str().as_bytes().to_vec();
         let request = HelperRequest { mount, path, call };
         let WatchEvents { script, helper, .. } = self.events;
         script.set_entries(names.clone());
