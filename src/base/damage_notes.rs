@@ -1,12 +1,13 @@
 //! The file `damaged`, which lists what the files of a directory have lost.
 //!
 //! Invariant: a note is durable before the damaged file is repaired, and stays until a person removes
-//! the list. A node with notes is never green. Threads: any that may block, one writer at a time.
+//! the list or accepts the loss. A node with notes is never green. Threads: any that may block, one writer at a time.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use crate::durable;
+use crate::io_error::if_present;
 
 const FILE_NAME: &str = "damaged";
 
@@ -42,6 +43,24 @@ impl DamageNotes {
                 format!("{note}; cannot write {path}: {error}"),
             )
         })
+    }
+
+    /// Removes the notes whose loss a person has accepted.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn remove(&self, is_accepted: impl Fn(&str) -> bool) -> io::Result<()> {
+        let Some(bytes) = if_present(fs::read(&self.0))? else {
+            return Ok(());
+        };
+        let text = String::from_utf8_lossy(&bytes);
+        let kept = text.lines().filter(|note| !is_accepted(note));
+        let kept = String::from_iter(kept.map(|note| format!("{note}\n")));
+        durable::replace(&self.0, kept.as_bytes(), 0o600)?;
+        if kept.is_empty() {
+            fs::remove_file(&self.0)?;
+        }
+        Ok(())
     }
 
     /// Returns a warning for each note.

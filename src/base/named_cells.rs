@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::config::paths::default_state;
 use crate::durable;
+use crate::path::quote_for_shell;
 
 /// The name by which commands mean the default state directory.
 pub const DEFAULT_CELL: &str = "default";
@@ -36,6 +37,16 @@ pub fn state_of(name: &str) -> PathBuf {
 pub fn name_of(state: &Path) -> Option<&str> {
     let name = state.file_name()?.to_str()?;
     (state.parent()?.file_name()? == CELLS_DIR).then_some(name)
+}
+
+/// Returns the flag, after a space, that leads a printed command to the node of `state`. The default node needs none.
+#[must_use]
+pub fn format_node_flag(state: &Path) -> String {
+    match name_of(state) {
+        Some(name) if state_of(name) == state => format!(" --cell {name}"),
+        _ if state == default_state() => String::new(),
+        _ => format!(" --state {}", quote_for_shell(state)),
+    }
 }
 
 /// Returns whether a node admits only by ticket, and issues tickets that move no other node.

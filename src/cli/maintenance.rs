@@ -8,6 +8,7 @@ use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::retention::commands::GcCommand;
 use cellfs_services::retention::reports::VolumeGcReport;
 use cellfs_services::volumes::commands::ListVolumesCommand;
+use cellfs_services::volumes::lost::ListLossesCommand;
 
 use super::args::OutputArgs;
 use super::output::{TextTable, print_json_list, print_line};
@@ -72,7 +73,10 @@ pub(super) fn scrub(args: &OutputArgs) -> CommandResult<()> {
         )));
     }
 
-    let content_disk = args.call(&StatusCommand)?.content_disk;
+    let losses = args.call(&ListLossesCommand)?;
+if !losses.is_empty() { return Err(CommandError::failed(losses.join("; "))); }
+
+let content_disk = args.call(&StatusCommand)?.content_disk;
     if let Some(why) = content_disk.and_then(|disk| disk.describe_absence()) {
         return Err(CommandError::failed(format!(
             "large files were not checked: {why}"

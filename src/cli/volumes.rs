@@ -11,6 +11,7 @@ use cellfs_services::volume_removal::RemoveVolumeCommand;
 use cellfs_services::volumes::commands::{
     CreateVolumeCommand, DefaultBranchCommand, ListVolumesCommand,
 };
+use cellfs_services::volumes::lost::AcceptLossCommand;
 use cellfs_services::volumes::names::RenameVolumeCommand;
 use cellfs_services::volumes::reports::VolumeSummary;
 use clap::{Args, Subcommand};
@@ -32,6 +33,8 @@ pub(super) enum VolumeSubcommand {
     Rename(RenameArgs),
     /// Delete a volume with all its files and history, on every node
     Remove(RemoveVolumeArgs),
+/// Go on without the files of a volume that this node has lost
+AcceptLoss(AcceptLossArgs),
     /// Show or set the most that a volume may hold
     Quota(super::limits::QuotaArgs),
     /// Make a volume append-only: refuse deleting and changing its files
@@ -47,7 +50,8 @@ pub(super) fn run(command: VolumeSubcommand) -> CommandResult<()> {
         VolumeSubcommand::Convert(args) => super::convert::run(&args),
         VolumeSubcommand::Rename(args) => rename(args),
         VolumeSubcommand::Remove(args) => remove(&args),
-        VolumeSubcommand::Quota(args) => super::limits::quota(&args),
+        VolumeSubcommand::AcceptLoss(args) => accept_loss(&args),
+VolumeSubcommand::Quota(args) => super::limits::quota(&args),
         VolumeSubcommand::Protect(args) => super::limits::protect(&args),
         VolumeSubcommand::Default(args) => default_branch(args),
     }
@@ -177,6 +181,37 @@ fn rename(args: RenameArgs) -> CommandResult<()> {
             id.unwrap_or_default()
         ))
     })
+}
+
+#[derive(Debug, Args)]
+pub(super) struct AcceptLossArgs {
+    /// The volume's name
+    name: VolumeName,
+    /// Do not ask
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    state: StateArgs,
+}
+
+fn accept_loss(args: &AcceptLossArgs) -> CommandResult<()> {
+    let name = &args.name;
+    let send = |dry_run| {
+        let volume = name.clone();
+        args.state.connect()?.call(&AcceptLossCommand { volume, dry_run })
+    };
+    if !args.yes {
+        send(true)?;
+        let question = format!(
+            "Folders, clients and checkouts will see volume {name} without its lost files, and a program that mirrors it \
+             will delete its copies of them.\nAccept the loss?"
+        );
+        if !confirm(&question) {
+            return Err(CommandError::failed("the loss was not accepted").hint("answer y, or add --yes"));
+        }
+    }
+    send(false)?;
+    print_line(format!("This node serves volume {name} again. A member that still has its files will send them."))
 }
 
 #[derive(Debug, Args)]

@@ -15,7 +15,7 @@ mod plan;
 mod survey;
 mod target;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -26,6 +26,7 @@ use cellfs_base::id::VolumeName;
 use cellfs_base::io_error::if_present;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::lock::StateLock;
 use cellfs_model::history::{HistoryTip, VolumeHistory};
 use cellfs_services::backups::list_renamed_volumes;
 use cellfs_services::members::standing::NodeStanding;
@@ -34,6 +35,7 @@ use cellfs_services::volumes::content_disk::ContentDisk;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::large::content_dir;
 use cellfs_volume::recovery::offline::OfflineVolume;
+use cellfs_volume::state_files::expected;
 use rustix::fs::FileType;
 use serde::Serialize;
 
@@ -295,19 +297,35 @@ fn plan_extraction(options: &ExtractionOptions<'_>) -> CommandResult<PlannedExtr
     })
 }
 
-/// Fails if the node has yet to receive the volume, because the export would look whole.
+/// Lists the volumes that a node has lost, also if it has not started since.
+fn list_lost_volumes(state: &Path) -> io::Result<BTreeSet<VolumeName>> {
+    let mut lost = AwaitedMarks(state).list_lost()?;
+    // A running node lists a volume for some seconds after its removal.
+    if !StateLock::is_held(state) {
+        lost.extend(expected::list_missing_volumes(state));
+    }
+    Ok(lost)
+}
+
+/// Fails if the node has lost the volume or has yet to receive it, because the export would look whole.
 fn require_receipt(
     state: &Path,
     volume: &VolumeName,
     node: Option<&RunningNodeLink>,
     report: &mut ExtractionReport,
 ) -> CommandResult<()> {
-    if let Some(node) = node {
-        if node.await_receipt()? {
-            return Ok(());
-        }
-        return Err(NotReceived(volume.clone()).into());
-    }
+    let may_arrive = || NodeStanding::read(state).has_other_members();
+let is_lost = || list_lost_volumes(state).map(|lost| lost.contains(volume));
+let is_received = match node {
+    Some(node) if !is_lost()? || may_arrive() => node.await_receipt()?,
+    _ => false,
+};
+if is_lost()? {
+    let what = format!("volume {volume} is lost: its files are missing from this state directory");
+    return Err(CommandError::failed(what).hint("export on another node, or from an earlier backup; `cellfs status` has the other remedies"));
+}
+if is_received { return Ok(()); }
+if node.is_some() { return Err(NotReceived(volume.clone()).into()); }
     if !AwaitedMarks(state).includes(volume)? {
         return Ok(());
     }
@@ -440,7 +458,10 @@ fn list_volumes(state: &Path) -> CommandResult<Vec<VolumeName>> {
     })?;
     let names = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let mut names: Vec<VolumeName> = names.collect();
-    names.sort();
+// Another volume must not be taken for the only one.
+names.extend(list_lost_volumes(state)?);
+names.sort();
+names.dedup();
     Ok(names)
 }
 

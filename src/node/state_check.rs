@@ -53,23 +53,15 @@ fn list_emptied_journals(state: &Path) -> Vec<PathBuf> {
     journals.into_iter().collect()
 }
 
-/// Lets the node wait for each volume whose whole directory has gone. Leaves a note if no other member can send it.
+/// Lets the node withhold each volume whose whole directory has gone. Leaves a note if no other member can send it.
 fn answer_lost_volumes(state: &Path) -> io::Result<()> {
-    let mut lost = expected::list_volumes(state);
-    lost.retain(|dir| !state.join(dir).is_dir());
-    if lost.is_empty() {
-        return Ok(());
-    }
-
-    if !NodeStanding::read(state).has_other_members() {
-        for dir in lost {
-            expected::note_lost_volume(state, &state.join(dir))?;
+    for id in expected::list_missing_volumes(state) {
+        AwaitedMarks(state).mark_lost(&id)?;
+        if !NodeStanding::read(state).has_other_members() {
+            expected::note_lost_volume(state, &state.join("volumes").join(id.as_str()))?;
         }
-        return Ok(());
     }
-    let to_id = |dir: &PathBuf| dir.file_name()?.to_str()?.parse().ok();
-    let mut ids = lost.iter().filter_map(to_id);
-    ids.try_for_each(|id| AwaitedMarks(state).mark_lost(&id))
+    Ok(())
 }
 
 /// Gives each pack without an index, and each index without a pack, an empty partner. The pair is then repaired like

@@ -53,7 +53,7 @@ use crate::roles::RoleService;
 use crate::uploads::UploadService;
 use crate::volume_removal::describe_stranded_changes;
 use crate::volumes::content_disk::ContentDisk;
-use crate::volumes::{MountedFolders, VolumeService};
+use crate::volumes::{HiddenFilesWait, MountedFolders, VolumeService};
 
 /// Reasons in one report.
 const REASONS_MAX: usize = 100;
@@ -228,10 +228,10 @@ impl HealthService {
             LimitsStatus::of(volume)?.describe_excess(&self.volumes.name_of(volume.name()))
         });
         reasons.extend(full.map(|why| reason(Yellow, "quota-full", why)));
-        let awaited = volumes
-            .iter()
-            .filter_map(|volume| self.volumes.describe_awaited(volume.name()));
-        reasons.extend(awaited.map(|why| reason(Yellow, "volume-incomplete", why)));
+        for id in volumes.iter().map(|volume| volume.name()) {
+let code = if self.volumes.awaited.is_lost(id) { "volume-lost" } else { "volume-incomplete" };
+reasons.extend(self.volumes.describe_awaited(id).map(|why| reason(Yellow, code, why)));
+}
         let stranded = describe_stranded_changes(&self.volumes).into_iter();
         reasons.extend(stranded.map(|why| reason(Yellow, "volume-removed", why)));
         let stuck = volumes
@@ -255,7 +255,9 @@ impl HealthService {
         }
         let outdated = self.checkout.list_failures().into_iter();
         reasons.extend(outdated.map(|why| reason(Yellow, "checkout-behind", why)));
-        let dead = self.folders.describe_dead_mounts().into_iter();
+        let hidden = volumes.iter().flat_map(|volume| self.folders.describe_unadopted_files(volume, HiddenFilesWait::Brief));
+reasons.extend(hidden.map(|why| reason(Yellow, "files-hidden", why)));
+let dead = self.folders.describe_dead_mounts().into_iter();
         reasons.extend(dead.map(|why| reason(Yellow, "mount-dead", why)));
         let unprotected = self.backups.list_problems().into_iter();
         reasons.extend(unprotected.map(|why| reason(Yellow, "backup-incomplete", why)));

@@ -294,6 +294,8 @@ pub struct Volume {
     is_sealed: AtomicBool,
     /// The mounts whose folders are being replaced by plain files.
     pub write_stops: rules::write_stops::WriteStops,
+    /// Whether the node has lost the volume's files. A folder then gives errors, because it would look empty.
+    pub is_lost: AtomicBool,
 }
 
 impl std::fmt::Debug for Volume {
@@ -417,6 +419,7 @@ impl Volume {
             adopts_latest_rules: AtomicBool::new(false),
             is_sealed: AtomicBool::new(false),
             write_stops: Default::default(),
+is_lost: AtomicBool::new(false),
         });
         let last_admitted = committing::correction::find_last_admitted(&found.entries);
         match start {

@@ -24,7 +24,7 @@ use crate::cli::volume_paths::{follow_directory_links, follow_folder_link};
 const PATH_ARGUMENTS: [&str; 4] = ["path", "below", "words", "content"];
 
 /// The commands that can give access or destroy something.
-const GRANTING_OR_DESTROYING: [&str; 23] = [
+const GRANTING_OR_DESTROYING: [&str; 24] = [
     "invite",
     "share",
     "web",
@@ -41,6 +41,7 @@ const GRANTING_OR_DESTROYING: [&str; 23] = [
     "node secret replace",
     "volume url",
     "volume remove",
+"volume accept-loss",
     "volume retention",
     "volume purge",
     "copies drop",

@@ -9,11 +9,13 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use cellfs_base::mount_table::{self, FS_TYPE, MountEntry};
+use cellfs_base::named_cells::format_node_flag;
 use cellfs_base::path::{VolumePath, quote_for_shell};
 use cellfs_base::sync::lock;
 use cellfs_services::adoption::commands::CoveredReport;
 use cellfs_services::adoption::ledger::AdoptedFacts;
 use cellfs_services::adoption::originals::{HiddenFiles, OriginalStat, find_unadopted, list_names};
+use cellfs_services::volumes::HiddenFilesWait;
 use cellfs_volume::Volume;
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::mount::{OpenTreeFlags, open_tree};
@@ -114,6 +116,26 @@ impl CoveredDirectory {
         list_names(&self.descriptor, VolumePath::ROOT).is_ok_and(|names| !names.is_empty())
     }
 
+    /// Returns what the folder hides, unless that is nothing but adopted originals, or is still being compared.
+    pub(super) fn find_unadopted(self: &Arc<Self>, volume: &Volume, wait: HiddenFilesWait) -> Option<HiddenFiles> {
+        let ledger = AdoptedFacts::path_in(volume.dir());
+        let mut hidden = self.find_hidden(&ledger);
+        if hidden == HiddenFiles::Unknown {
+            let mut survey = lock(&self.survey);
+            if wait == HiddenFilesWait::UntilCompared {
+                let waited = self.survey_ended.wait_while(survey, |survey| survey.is_running);
+                survey = waited.unwrap_or_else(PoisonError::into_inner);
+            }
+            // The previous result keeps the health steady during a long comparison.
+            let is_same_ledger = ledger.metadata().is_ok_and(|file| file.len() == survey.ledger_len);
+            if survey.is_running && (survey.found.is_none() || !is_same_ledger) {
+                return None;
+            }
+            hidden = survey.found.clone().unwrap_or(HiddenFiles::Unknown);
+        }
+        matches!(hidden, HiddenFiles::New(_) | HiddenFiles::Unknown).then_some(hidden)
+    }
+
     fn find_hidden(self: &Arc<Self>, ledger: &Path) -> HiddenFiles {
         // A program that was in the directory before the mount can still write there.
         let names = list_names(&self.descriptor, VolumePath::ROOT).unwrap_or_default();
@@ -158,19 +180,23 @@ impl CoveredDirectory {
     }
 }
 
-/// Returns the warning of `cellfs status` about what the folder on `dir` hides.
-pub(super) fn describe_hidden(dir: &Path, report: &CoveredReport) -> Option<String> {
+/// Returns the warning about what the folder on `dir` hides. `state` is the state directory of its node.
+pub(super) fn describe_hidden(dir: &Path, hidden: &HiddenFiles, is_read_only: bool, state: &Path) -> Option<String> {
     let dir = quote_for_shell(dir);
-    let advice = if report.read_only {
-        format!("`cellfs umount {dir}` uncovers them")
+    let node = format_node_flag(state);
+    let advice = if is_read_only {
+        format!("`cellfs umount {dir}{node}` uncovers them")
     } else {
-        format!("to take them in: cellfs mount {dir} --adopt")
+        format!(
+            "to take them in: cellfs mount {dir} --adopt{node}; to move them out instead: cellfs mount {dir} \
+             --move-originals{node}"
+        )
     };
-    match &report.hidden {
+    match hidden {
         HiddenFiles::Nothing => None,
         HiddenFiles::Adopted => Some(format!(
             "the originals of the adopted files are still hidden below the folder {dir}, and show in its place \
-             while it is not mounted; to move them out: cellfs mount {dir} --move-originals"
+             while it is not mounted; to move them out: cellfs mount {dir} --move-originals{node}"
         )),
         HiddenFiles::New(example) => Some(format!(
             "files that are not replicated, such as {}, are hidden below the folder {dir}; {advice}",

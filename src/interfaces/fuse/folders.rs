@@ -12,7 +12,7 @@ use cellfs_base::path::quote_for_shell;
 use cellfs_base::sync::lock;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::adoption::commands::CoveredReport;
-use cellfs_services::volumes::MountedFolders;
+use cellfs_services::volumes::{HiddenFilesWait, MountedFolders};
 use cellfs_services::volumes::reports::MountStatus;
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
@@ -175,11 +175,31 @@ self.follow_moves();
     fn describe_hidden_files(&self) -> Vec<String> {
         let warn = |mount: MountStatus| {
             let report = self.report_covered(&mount.dir).ok()??;
-            describe_hidden(&mount.dir, &report)
+            describe_hidden(&mount.dir, &report.hidden, report.read_only, &self.state)
         };
         let mut warnings = self.describe_hidden_markers();
         warnings.extend(self.list().into_iter().filter_map(warn));
         warnings
+    }
+
+    fn describe_unadopted_files(&self, volume: &Volume, wait: HiddenFilesWait) -> Vec<String> {
+        let to_parts = |mount: &FuseMount| {
+            let is_meant = mount.volume().name() == volume.name() && mount.is_attached();
+            let covered = mount.covered().filter(|_| is_meant)?;
+            Some((mount.dir().to_owned(), covered, mount.is_read_only()))
+        };
+        let list_folders = || Vec::from_iter(lock(&self.mounts).iter().filter_map(to_parts));
+        if list_folders().iter().all(|(_, covered, _)| !covered.has_files()) {
+            return Vec::new();
+        }
+
+        self.follow_moves();
+        let folders = list_folders();
+        let described = folders.into_iter().filter_map(|(dir, covered, is_read_only)| {
+            let hidden = covered.find_unadopted(volume, wait)?;
+            describe_hidden(&dir, &hidden, is_read_only, &self.state)
+        });
+        described.collect()
     }
 
     fn list_hiding_files(&self) -> Vec<PathBuf> {

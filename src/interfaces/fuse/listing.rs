@@ -20,7 +20,13 @@ use super::reply::{GENERATION, attr, fail, file_type};
 use super::{FOREVER, FuseAdapter};
 
 impl FuseAdapter {
+    /// Returns whether the folder must show no names, so that a program such as `rsync --delete` cannot take it for empty.
+    pub(super) fn is_volume_lost(&self) -> bool {
+        self.fs.volume().is_lost.load(Ordering::Acquire)
+    }
+
     pub(super) fn serve_opendir(&self, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        if self.is_volume_lost() { return reply.error(fuser::Errno::EIO); }
         let fh = 1 + self.shared.handles.fetch_add(1, Ordering::Relaxed);
         if self.fs.is_ordered(ino.0) {
             return reply.opened(FileHandle(fh), FopenFlags::empty());

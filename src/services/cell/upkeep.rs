@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::blocking::Blocking;
 use crate::inventory::InventoryService;
 use crate::volumes::VolumeService;
+use crate::volumes::awaited::AwaitedMarks;
 
 const ROUND_PAUSE: Duration = Duration::from_secs(5);
 /// A failed round may have read a long history, and only a repair helps.
@@ -109,7 +110,10 @@ impl UpkeepService {
     fn renew(&self, volume: &Volume, is_resting: bool) -> CommandResult<()> {
         // The node closes a volume before it deletes the directory.
         if has_vanished(volume.dir())? && self.volumes.get(volume.name()).is_some() {
-            expected::note_lost_volume(&self.volumes.options.state, volume.dir())?;
+            let state = &self.volumes.options.state;
+// The open volume still has its view, so the mark withholds it only from the next start on.
+if !AwaitedMarks(state).is_lost(volume.name())? { AwaitedMarks(state).mark_lost(volume.name())?; }
+expected::note_lost_volume(state, volume.dir())?;
             return Ok(());
         }
 

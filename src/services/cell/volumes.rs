@@ -15,6 +15,7 @@ pub mod incoming_room;
 pub mod large_file_index;
 pub mod left_behind;
 pub mod local_paths;
+pub mod lost;
 pub mod names;
 mod publish;
 pub mod reports;
@@ -25,6 +26,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -127,6 +129,15 @@ pub trait VolumeWiring: Send + Sync {
     fn scan_large_files(&self, volume: &Arc<Volume>) -> VolumeResult<()>;
 }
 
+/// How long a question waits while many hidden originals are compared with the list of adopted files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HiddenFilesWait {
+    /// About a second. The previous result then counts.
+    Brief,
+    /// Until the comparison has ended.
+    UntilCompared,
+}
+
 /// The folders on which volumes are mounted.
 pub trait MountedFolders: Send + Sync {
     /// Returns the state of each mounted folder.
@@ -134,6 +145,11 @@ pub trait MountedFolders: Send + Sync {
 
     /// Returns a warning for each folder that hides files. Blocking.
     fn describe_hidden_files(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns a warning for each folder of `volume` that hides files which no adoption has taken in. Blocking.
+    fn describe_unadopted_files(&self, _volume: &Volume, _wait: HiddenFilesWait) -> Vec<String> {
         Vec::new()
     }
 
@@ -291,13 +307,14 @@ impl VolumeService {
                 let _it_may_not_exist = std::fs::remove_dir_all(&dir);
             }
         })?;
-        if !is_new && self.has_lost_all_commits(&v) {
+        if self.has_lost_all_commits(&v) {
             // A later attempt must not find this thread still writing the journal.
             self.awaited
                 .mark_lost(name)
                 .inspect_err(|_| drop(v.stop()))?;
         }
-        write_lock(&self.state.volumes).insert(name.clone(), v.clone());
+        v.is_lost.store(self.awaited.is_lost(name), Ordering::Release);
+write_lock(&self.state.volumes).insert(name.clone(), v.clone());
         wiring.announce(name);
         self.awaited.note_opening();
         Ok(v)
@@ -530,7 +547,7 @@ impl VolumeService {
         drop(guard);
         self.open_failures().remove(id);
         self.awaited.unmark(id)?;
-        std::fs::remove_dir_all(trash)?;
+std::fs::remove_dir_all(trash)?;
         disk.remove_volume(id)?;
         Ok(true)
     }

@@ -40,7 +40,7 @@ use crate::inventory::InventoryService;
 use crate::members::MemberService;
 use crate::objects::ObjectService;
 use crate::roles::RoleService;
-use crate::volumes::VolumeService;
+use crate::volumes::{MountedFolders, VolumeService};
 
 /// Pause before a member is asked again after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -65,6 +65,7 @@ pub struct LevelService {
     pub(crate) placement: Arc<PlacementService>,
     pub(crate) passes: Arc<PassTrigger>,
     pub(crate) holds: Arc<HoldReviewer>,
+pub(crate) folders: Arc<dyn MountedFolders>,
 }
 
 cellfs_base::opaque_debug!(LevelService);

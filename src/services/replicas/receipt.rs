@@ -35,7 +35,6 @@ use crate::replication::ReplicationService;
 use crate::roles::RoleService;
 use crate::settings::SettingsService;
 use crate::volumes::VolumeService;
-use crate::volumes::awaited::AwaitedMarks;
 
 /// The time after which a member is asked again.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -289,7 +288,7 @@ impl ReceiptService {
         let id = volume.name();
         let evidence = ReceiptEvidence {
             members: self.gather_members(id, Some(volume)),
-            is_lost: AwaitedMarks(&self.volumes.options.state).is_lost(id)?,
+            is_lost: self.volumes.awaited.is_lost(id), has_commits: !volume.view().heads.is_empty(),
             lacks_announced_head: self.replication.lacks_announced_head(volume),
         };
         if !has_received(&evidence) {
@@ -299,9 +298,8 @@ impl ReceiptService {
         // A power loss must not leave an empty volume without its mark.
         let journal = volume.journal();
         journal.sync(journal.last()).map_err(CommandError::failed)?;
-        self.volumes.awaited.unmark(id)?;
+        self.volumes.note_receipt(volume)?;
         lock(&self.answers).remove(id);
-        self.volumes.note_arrival();
         Ok(())
     }
 }

@@ -130,7 +130,7 @@ impl ReplicaServices {
         ] state: Default::default());
         let levels = service!(LevelService [
             stop, members, roles, volumes, objects, inventory, keep, placement,
-            passes, holds
+            passes, holds, folders
         ]);
         let leaders = service!(LeaderService [
             members, roles, volumes

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use cellfs_base::damage_notes::DamageNotes;
+use cellfs_base::id::VolumeName;
 use cellfs_base::io_error::if_present;
 use cellfs_base::{durable, state_text};
 
@@ -99,6 +100,15 @@ pub fn list_volumes(state: &Path) -> BTreeSet<PathBuf> {
     let files = read(state).into_iter();
     let of_volumes = files.filter(|path| path.starts_with("volumes"));
     BTreeSet::from_iter(of_volumes.map(|path| path.iter().take(2).collect()))
+}
+
+/// Lists the volumes that have files in the list, and whose whole directory has gone.
+#[must_use]
+pub fn list_missing_volumes(state: &Path) -> Vec<VolumeName> {
+    let mut dirs = list_volumes(state);
+    dirs.retain(|dir| !state.join(dir).is_dir());
+    let to_id = |dir: &PathBuf| dir.file_name()?.to_str()?.parse().ok();
+    dirs.iter().filter_map(to_id).collect()
 }
 
 /// Leaves a note that the whole directory of a volume has gone, unless there is such a note.

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -94,8 +95,26 @@ impl AwaitedMarks<'_> {
         stored.iter().try_for_each(|id| self.mark(id))
     }
 
-    /// Removes all marks, because the node begins a cell with what it has.
+    /// Lists the volumes that have the mark of [`Self::mark_lost`].
+    pub fn list_lost(self) -> io::Result<BTreeSet<VolumeName>> {
+        let mut lost = BTreeSet::new();
+        for id in list_names(&self.dir())? {
+            if self.is_lost(&id)? {
+                lost.insert(id);
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Removes all marks but those of lost volumes, because the node begins a cell with what it has.
     pub fn clear(self) -> io::Result<()> {
+        let lost = self.list_lost()?;
+        if !lost.is_empty() {
+            for id in list_names(&self.dir())?.difference(&lost) {
+                self.remove(id.as_str())?;
+            }
+            return self.remove(LIST_MARK);
+        }
         match if_present(fs::remove_dir_all(self.dir()))? {
             Some(()) => durable::sync_dir(self.0),
             None => Ok(()),
@@ -106,8 +125,7 @@ impl AwaitedMarks<'_> {
     pub fn give_up(self) -> io::Result<()> {
         // A join that has failed has marked whole volumes too.
         if !self.dir().join(LIST_MARK).try_exists()? {
-            for id in list_names(&self.dir())? {
-                let note = format!("volume {id} had not arrived when this node began a new cell");
+            for id in list_names(&self.dir())?.difference(&self.list_lost()?) { let note = format!("volume {id} had not arrived when this node began a new cell");
                 DamageNotes::in_dir(self.0).add(&note)?;
             }
         }
@@ -147,7 +165,9 @@ pub struct AwaitedVolumes {
 struct AwaitedState {
     lacks_list: bool,
     volumes: BTreeSet<VolumeName>,
-    /// The node knows no member that has anything, so it serves clients although the marks stay.
+/// Those of `volumes` that the node has had.
+lost: BTreeSet<VolumeName>,
+/// The node knows no member that has anything, so it serves clients although the marks stay.
     is_suspended: bool,
 }
 
@@ -157,7 +177,7 @@ impl AwaitedVolumes {
         let dir = AwaitedMarks(state_dir).dir();
         let state = AwaitedState {
             lacks_list: dir.join(LIST_MARK).try_exists()?,
-            volumes: list_names(&dir)?,
+            volumes: list_names(&dir)?, lost: AwaitedMarks(state_dir).list_lost()?,
             is_suspended: false,
         };
         Ok(Self {
@@ -193,6 +213,11 @@ impl AwaitedVolumes {
         lock(&self.current).volumes.contains(id)
     }
 
+    /// Returns whether the node has lost a volume, and withholds it from all clients.
+    pub fn is_lost(&self, id: &VolumeName) -> bool {
+        lock(&self.current).lost.contains(id)
+    }
+
     /// Lists the volumes that have a mark of their own.
     pub(super) fn list_marked(&self) -> BTreeSet<VolumeName> {
         lock(&self.current).volumes.clone()
@@ -220,10 +245,12 @@ impl AwaitedVolumes {
         Ok(())
     }
 
-    /// Notes that there is nothing to wait for. Blocking.
+    /// Notes that there is nothing to wait for but lost volumes. Blocking.
     pub fn clear(&self) -> io::Result<()> {
         AwaitedMarks(&self.state_dir).clear()?;
-        self.update(|state| *state = AwaitedState::default());
+        self.update(|state| {
+*state = AwaitedState { volumes: state.lost.clone(), lost: state.lost.clone(), ..AwaitedState::default() };
+});
         Ok(())
     }
 
@@ -237,13 +264,14 @@ impl AwaitedVolumes {
     /// Marks a volume that has lost all its commits. Blocking.
     pub(super) fn mark_lost(&self, id: &VolumeName) -> io::Result<()> {
         AwaitedMarks(&self.state_dir).mark_lost(id)?;
-        self.mark(id)
+self.update(|state| _ = state.lost.insert(id.clone()));
+self.mark(id)
     }
 
     /// Removes the mark of a volume that has arrived, or is gone. Blocking.
-    pub fn unmark(&self, id: &VolumeName) -> io::Result<()> {
+    pub(super) fn unmark(&self, id: &VolumeName) -> io::Result<()> {
         AwaitedMarks(&self.state_dir).remove(id.as_str())?;
-        self.update(|state| _ = state.volumes.remove(id));
+        self.update(|state| { state.volumes.remove(id); state.lost.remove(id); });
         Ok(())
     }
 
@@ -256,7 +284,7 @@ impl AwaitedVolumes {
 impl VolumeService {
     /// Returns whether this node cannot yet tell what a volume has, or whether the volume exists.
     pub fn is_awaited(&self, id: &VolumeName) -> bool {
-        !self.awaited.is_suspended() && self.lacks_first_state(id)
+        self.awaited.is_lost(id) && self.get(id).is_some() || !self.awaited.is_suspended() && self.lacks_first_state(id)
     }
 
     /// Like [`Self::is_awaited`], also while the node serves clients for lack of a member that knows more.
@@ -276,12 +304,25 @@ impl VolumeService {
         self.is_created(id) || self.awaited.is_marked(id) || self.has_gossiped_heads(id)
     }
 
+    /// Lets clients and folders in, because the volume has arrived or its loss is accepted. Blocking.
+    pub fn note_receipt(&self, volume: &Volume) -> io::Result<()> {
+        // A client that the removal of the mark wakes may look into the folder at once.
+        let was_lost = volume.is_lost.swap(false, Ordering::AcqRel);
+        let unmarked = self.awaited.unmark(volume.name());
+        unmarked.inspect_err(|_| volume.is_lost.store(was_lost, Ordering::Release))?;
+        self.note_arrival();
+        Ok(())
+    }
+
     /// Waits briefly until this node has received a volume.
     pub async fn await_receipt(&self, id: &VolumeName) -> Result<(), NotReceived> {
         if !self.is_awaited(id) {
             return Ok(());
         }
-        let receipt = self.awaited.until(|| !self.is_awaited(id));
+        if self.awaited.is_lost(id) && self.members.others().is_empty() {
+return Err(NotReceived(self.name_of(id)));
+}
+let receipt = self.awaited.until(|| !self.is_awaited(id));
         let _looked_at_below = timeout(RECEIPT_WAIT, receipt).await;
 
         // The settings that have arrived meanwhile may say that the client's name is that of another volume.
@@ -294,8 +335,8 @@ impl VolumeService {
     /// Like [`Self::require`], for a command that would take a volume that has not arrived for an empty one.
     pub fn require_received(&self, name: Option<VolumeName>) -> CommandResult<Arc<Volume>> {
         let id = name.unwrap_or_else(|| self.default_id());
-        if self.is_awaited(&id) {
-            return Err(NotReceived(self.name_of(&id)).into());
+        if self.awaited.is_lost(&id) { return Err(CommandError::failed(self.describe_loss(&id))); }
+if self.is_awaited(&id) { return Err(NotReceived(self.name_of(&id)).into());
         }
         self.require(Some(id))
     }
@@ -336,15 +377,6 @@ impl VolumeService {
             || folders.is_ok_and(|folders| folders.iter().any(|folder| folder.volume == *id))
     }
 
-    /// Returns whether a volume is empty after a loss of its files, so that only other members know what it has. Blocking.
-    pub(super) fn has_lost_all_commits(&self, volume: &Volume) -> bool {
-        if !volume.view().heads.is_empty() || self.members.others().is_empty() {
-            return false;
-        }
-        let prefix = format!("{}/", volume.dir().display());
-        let notes = DamageNotes::in_dir(&self.options.state).list_warnings();
-        notes.iter().any(|note| note.starts_with(&prefix))
-    }
 
     fn has_gossiped_heads(&self, id: &VolumeName) -> bool {
         let key = format!("{HEADS_PREFIX}{id}");
@@ -360,7 +392,8 @@ impl VolumeService {
         if !self.is_awaited(id) {
             return None;
         }
-        let remedy = if self.members.has_connected_peers() {
+        if self.awaited.is_lost(id) { return Some(self.describe_loss(id)); }
+let remedy = if self.members.has_connected_peers() {
             "wait until a member has sent it"
         } else if self.members.require_administrator().is_err() {
             "connect to a member. If all others are permanently gone, copy your files out of the folder"

@@ -15,6 +15,7 @@ use cellfs_volume::fs::own_trash::to_stored_path;
 use serde::{Deserialize, Serialize};
 
 use super::VolumeService;
+use super::lost::ListLossesCommand;
 use super::reports::{
     ConflictReport, IgnoreReport, VersionReport, VolumeHostsReport, VolumeSummary,
 };
@@ -78,6 +79,8 @@ impl VolumeService {
         table.add_blocking(self, |this, ListVolumesCommand| this.list_volumes());
         table.add_blocking(self, Self::default_branch);
         table.add_blocking(self, Self::ignored);
+table.add_blocking(self, Self::accept_loss);
+table.add_blocking(self, |this, ListLossesCommand| { Ok(this.list_lost()?.iter().map(|id| this.describe_loss(id)).collect()) });
         table.add_blocking(self, |this, StoredPathCommand(of)| {
             Ok(to_stored_path(&this.require(of.volume)?, &of.path)?)
         });

@@ -63,7 +63,7 @@ impl Drop for RunningRepair<'_> {
 pub(super) fn describe_remedy(dir: &Path) -> String {
     format!(
         "start a node that has the volume, and this node fetches what it has lost. If no node has that, get out what \
-         is readable with cellfs volume export, and start again without {}",
+         is readable with cellfs volume export, start again without {}, and run cellfs volume accept-loss",
         dir.display()
     )
 }

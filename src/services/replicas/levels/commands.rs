@@ -71,7 +71,7 @@ command!(StatPathCommand, "stat-path" => PathFacts);
 impl LevelService {
     pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_with_progress(self, |this, command: SyncCommand, progress| async move {
-            this.sync_writes(command, &progress).await
+            this.sync_volume(command, &progress).await
         });
         table.add(self, |this, LocateCommand(of)| async move {
             let volume = this.volumes.require(of.volume)?;

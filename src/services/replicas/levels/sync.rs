@@ -24,15 +24,39 @@ use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem};
 use crate::blocking::Blocking;
 use crate::inventory::kinds::ContentKind;
 use crate::inventory::{self, InventoryItem};
-use crate::volumes::local_paths;
+use crate::volumes::{HiddenFilesWait, local_paths};
 
 /// A wait for old versions looks this soon whether they have expired, and then ever less often.
 const FIRST_RELISTING_AFTER: Duration = Duration::from_secs(2);
 const RELISTING_AFTER_MAX: Duration = Duration::from_secs(60);
 
 impl LevelService {
+    /// Serves a `sync`, which fails for a user if files that belong to the volume cannot be part of it.
+    pub(super) async fn sync_volume(
+        self: &Arc<Self>,
+        what: SyncCommand,
+        observer: &ProgressSender<ReplicaReport>,
+    ) -> CommandResult<ReplicaReport> {
+        if what.spares_saves {
+            return self.sync_writes(what, observer).await;
+        }
+        let volume = self.volumes.require(what.of.volume.clone())?;
+        self.volumes.await_lost_volume(volume.name(), what.demand.timeout).await?;
+
+        // The other writes spread all the same.
+        let report = self.sync_writes(what, observer).await?;
+        let hidden = self.blocking_with(&volume, |service, volume| {
+            Ok(service.folders.describe_unadopted_files(volume, HiddenFilesWait::UntilCompared))
+        });
+        let hidden = hidden.await?;
+        if hidden.is_empty() {
+            return Ok(report);
+        }
+        Err(CommandError::failed(hidden.join("; ")))
+    }
+
     /// Commits everything that programs have written, and waits for the level.
-    pub(super) async fn sync_writes(
+    async fn sync_writes(
         self: &Arc<Self>,
         what: SyncCommand,
         observer: &ProgressSender<ReplicaReport>,

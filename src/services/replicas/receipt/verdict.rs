@@ -56,6 +56,8 @@ pub(super) struct ReceiptEvidence {
     pub(super) lacks_announced_head: bool,
     /// Whether this node has had the volume, and has lost it.
     pub(super) is_lost: bool,
+/// Whether this node has any commit of the volume.
+pub(super) has_commits: bool,
 }
 
 /// Returns whether the node may show the volume to clients.
@@ -85,8 +87,13 @@ pub(super) fn has_received(evidence: &ReceiptEvidence) -> bool {
     if evidence.lacks_announced_head || has_said(MemberWord::HasCommits { are_here: false }) {
         return false;
     }
-    // A member that has joined after the loss has never heard of the volume.
-    has_said(MemberWord::HasNone) && !evidence.is_lost || hosts().all(MemberEvidence::adds_nothing)
+    let is_all_here = hosts().all(MemberEvidence::adds_nothing);
+    if evidence.is_lost {
+        // A member that has joined after the loss has never heard of the volume, or has only its own commits.
+        let is_from_joiner = members.iter().any(|member| member.awaits() && member.has_head_here);
+        return is_all_here && evidence.has_commits && !is_from_joiner;
+    }
+    has_said(MemberWord::HasNone) || is_all_here
 }
 
 /// What a node may do about the list of volumes.
@@ -180,13 +187,18 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_volume_is_empty_only_if_every_host_says_so() {
-        for (other, expected) in [(away(None), false), (connected(Some(HasNone)), true)] {
-            let evidence = ReceiptEvidence {
-                is_lost: true,
-                ..evidence_of(&[connected(Some(HasNone)), other])
-            };
-            assert_eq!(has_received(&evidence), expected);
+    fn a_lost_volume_is_received_only_with_commits() {
+        let joiner = MemberEvidence { has_head_here: true, ..connected(JOINING) };
+        for (members, has_commits, expected) in [
+            (vec![], false, false),
+            (vec![], true, true),
+            (vec![connected(Some(HasNone))], false, false),
+            (vec![connected(Some(HasNone)), away(None)], true, false),
+            (vec![joiner], true, false),
+            (vec![connected(ARRIVED), away(None)], true, true),
+        ] {
+            let evidence = ReceiptEvidence { is_lost: true, has_commits, ..evidence_of(&members) };
+            assert_eq!(has_received(&evidence), expected, "{evidence:?}");
         }
     }
 
