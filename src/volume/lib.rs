@@ -430,7 +430,8 @@ is_lost: AtomicBool::new(false),
             }
         }
         volume.removals()?;
-        // The view of a deferred recovery is provisional.
+committing::mapped_stores::load_lost_stores(&volume)?;
+// The view of a deferred recovery is provisional.
         if !volume.is_waiting_for_space() {
             volume.holds.load(start);
         }

@@ -182,6 +182,7 @@ pub const STATE_FILES: &[DeclaredFile] = &[
     file("volumes/*/uncorrected", Envelope, Noted, "the list of incomplete merges").transient(),
     file("volumes/*/adopted", Plain, Noted, "the list of adopted files"),
     file("volumes/*/damaged", Plain, Unchecked, "the notes of damage").with_content(),
+    file("volumes/*/lost-stores", Plain, Unchecked, "the mapped files whose lost changes no sync has reported"),
     file("volumes/*/handed", Plain, Cache, "the inodes during a restart"),
 
     // Its large files.
