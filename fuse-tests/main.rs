@@ -40,6 +40,7 @@ mod git;
 mod gossip;
 mod handover;
 mod held_open;
+mod hidden_and_lost;
 mod history;
 mod holes;
 mod joining;
