@@ -21,7 +21,10 @@ fn text(path: &Path) -> &str {
 fn assert_fails(node: &RunningNode, args: &[&str], why: &str) {
     let output = node.try_cli(args);
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains(why), "{args:?}: {said}");
+    assert!(
+        !output.status.success() && said.contains(why),
+        "{args:?}: {said}"
+    );
 }
 
 fn has_reason(node: &RunningNode, code: &str) -> bool {
@@ -40,7 +43,11 @@ fn a_hidden_file_fails_the_sync_until_it_is_adopted_or_moved_out() {
         fs::write(dir.join(name), "text").unwrap();
         node = stopped.start();
         assert!(has_reason(&node, "files-hidden"));
-        assert_fails(&node, &["sync"], &format!("cellfs mount {} {flag} --state", text(&dir)));
+        assert_fails(
+            &node,
+            &["sync"],
+            &format!("cellfs mount {} {flag} --state", text(&dir)),
+        );
 
         node.cli(&["mount", text(&dir), flag]);
         assert!(!has_reason(&node, "files-hidden"));
@@ -56,22 +63,40 @@ fn assert_withheld(lab: &TestCluster, node: &RunningNode) {
     assert!(has_reason(node, "volume-lost"));
     assert_fails(node, &["sync", "--timeout", "1s"], "accept-loss cell");
     assert_fails(node, &["node", "scrub"], "accept-loss cell");
-    assert_fails(node, &["volume", "export", text(&lab.path("export"))], "is lost");
+    assert_fails(
+        node,
+        &["volume", "export", text(&lab.path("export"))],
+        "is lost",
+    );
     assert_eq!(fetch_route(node, "/v1/files/cell/", &[]).0, 503);
-    assert!(!Command::new("git").args(["ls-remote", &node.url("cell")]).output().unwrap().status.success());
+    assert!(
+        !Command::new("git")
+            .args(["ls-remote", &node.url("cell")])
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
 }
 
 #[needs::fuse]
 #[test]
 fn a_lone_node_withholds_a_lost_volume_until_it_is_back_or_given_up() {
-    for (lost, is_put_back) in [(&[""][..], true), (&[""], false), (&["journal", "git"], false)] {
+    for (lost, is_put_back) in [
+        (&[""][..], true),
+        (&[""], false),
+        (&["journal", "git"], false),
+    ] {
         let lab = TestCluster::new();
         let node = lab.first("n1");
         node.write("letter", "text");
         node.wait_committed();
         let stopped = node.stop();
         let volume = stopped.state.join("volumes/cell");
-        run(Command::new("cp").arg("-a").arg(&volume).arg(lab.path("backup")));
+        run(Command::new("cp")
+            .arg("-a")
+            .arg(&volume)
+            .arg(lab.path("backup")));
         for part in lost {
             fs::remove_dir_all(volume.join(part)).unwrap();
         }
@@ -185,15 +210,26 @@ fn an_ordinary_user_exports_a_read_only_file_with_two_names() {
 fn an_export_to_a_fuse_file_system_syncs_each_file_and_directory() {
     let lab = TestCluster::new();
     let [source, target] = ["n1", "n2"].map(|name| lab.first(name));
-    sh(source.dir(), "mkdir dir; echo text > dir/file; ln -s file dir/link; mkfifo pipe");
+    sh(
+        source.dir(),
+        "mkdir dir; echo text > dir/file; ln -s file dir/link; mkfifo pipe",
+    );
     let trace = lab.path("trace");
     let mut strace = Command::new("strace");
-    strace.args(["-f", "-y", "-e", "trace=fsync", "-o"]).arg(&trace).arg(program());
-    strace.args(["volume", "export"]).arg(target.at("new/export"));
+    strace
+        .args(["-f", "-y", "-e", "trace=fsync", "-o"])
+        .arg(&trace)
+        .arg(program());
+    strace
+        .args(["volume", "export"])
+        .arg(target.at("new/export"));
     run(strace.arg("--state").arg(source.state()));
 
     let trace = fs::read_to_string(trace).unwrap();
     for path in ["new/export/dir/file", "new/export/dir", "new/export", "new"] {
-        assert!(trace.contains(&format!("{}>", text(&target.at(path)))), "{path}: {trace}");
+        assert!(
+            trace.contains(&format!("{}>", text(&target.at(path)))),
+            "{path}: {trace}"
+        );
     }
 }

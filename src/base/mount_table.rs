@@ -18,8 +18,8 @@ pub const SOURCE_PREFIX: &str = "cellfs:";
 /// One line of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountEntry {
-/// The number of the mount, which stays when the mount point gets another path. The kernel reuses it.
-pub id: String,
+    /// The number of the mount, which stays when the mount point gets another path. The kernel reuses it.
+    pub id: String,
     /// The device number as `major:minor`. Bind mounts of one folder share it.
     pub device: String,
     /// The mount point.
@@ -62,7 +62,7 @@ pub fn parse(table: &[u8]) -> Vec<MountEntry> {
     let entries = lines.filter_map(|line| {
         let mut fields = line.split(|byte| *byte == b' ');
         let id = text(fields.next()?);
-let device = text(fields.nth(1)?);
+        let device = text(fields.nth(1)?);
         let dir = unescape(fields.nth(1)?).into();
         let mut options = MountOptions::default();
         for word in text(fields.next()?).split(',') {
@@ -76,7 +76,9 @@ let device = text(fields.nth(1)?);
             options.dir_sync |= word == b"dirsync";
             options.allow_other |= word == b"allow_other";
         }
-        Some(MountEntry { id, device,
+        Some(MountEntry {
+            id,
+            device,
             dir,
             fs_type,
             source,

@@ -74,9 +74,11 @@ pub(super) fn scrub(args: &OutputArgs) -> CommandResult<()> {
     }
 
     let losses = args.call(&ListLossesCommand)?;
-if !losses.is_empty() { return Err(CommandError::failed(losses.join("; "))); }
+    if !losses.is_empty() {
+        return Err(CommandError::failed(losses.join("; ")));
+    }
 
-let content_disk = args.call(&StatusCommand)?.content_disk;
+    let content_disk = args.call(&StatusCommand)?.content_disk;
     if let Some(why) = content_disk.and_then(|disk| disk.describe_absence()) {
         return Err(CommandError::failed(format!(
             "large files were not checked: {why}"

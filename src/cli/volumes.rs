@@ -33,8 +33,8 @@ pub(super) enum VolumeSubcommand {
     Rename(RenameArgs),
     /// Delete a volume with all its files and history, on every node
     Remove(RemoveVolumeArgs),
-/// Go on without the files of a volume that this node has lost
-AcceptLoss(AcceptLossArgs),
+    /// Go on without the files of a volume that this node has lost
+    AcceptLoss(AcceptLossArgs),
     /// Show or set the most that a volume may hold
     Quota(super::limits::QuotaArgs),
     /// Make a volume append-only: refuse deleting and changing its files
@@ -51,7 +51,7 @@ pub(super) fn run(command: VolumeSubcommand) -> CommandResult<()> {
         VolumeSubcommand::Rename(args) => rename(args),
         VolumeSubcommand::Remove(args) => remove(&args),
         VolumeSubcommand::AcceptLoss(args) => accept_loss(&args),
-VolumeSubcommand::Quota(args) => super::limits::quota(&args),
+        VolumeSubcommand::Quota(args) => super::limits::quota(&args),
         VolumeSubcommand::Protect(args) => super::limits::protect(&args),
         VolumeSubcommand::Default(args) => default_branch(args),
     }
@@ -198,7 +198,9 @@ fn accept_loss(args: &AcceptLossArgs) -> CommandResult<()> {
     let name = &args.name;
     let send = |dry_run| {
         let volume = name.clone();
-        args.state.connect()?.call(&AcceptLossCommand { volume, dry_run })
+        args.state
+            .connect()?
+            .call(&AcceptLossCommand { volume, dry_run })
     };
     if !args.yes {
         send(true)?;
@@ -207,11 +209,15 @@ fn accept_loss(args: &AcceptLossArgs) -> CommandResult<()> {
              will delete its copies of them.\nAccept the loss?"
         );
         if !confirm(&question) {
-            return Err(CommandError::failed("the loss was not accepted").hint("answer y, or add --yes"));
+            return Err(
+                CommandError::failed("the loss was not accepted").hint("answer y, or add --yes")
+            );
         }
     }
     send(false)?;
-    print_line(format!("This node serves volume {name} again. A member that still has its files will send them."))
+    print_line(format!(
+        "This node serves volume {name} again. A member that still has its files will send them."
+    ))
 }
 
 #[derive(Debug, Args)]

@@ -315,17 +315,22 @@ fn require_receipt(
     report: &mut ExtractionReport,
 ) -> CommandResult<()> {
     let may_arrive = || NodeStanding::read(state).has_other_members();
-let is_lost = || list_lost_volumes(state).map(|lost| lost.contains(volume));
-let is_received = match node {
-    Some(node) if !is_lost()? || may_arrive() => node.await_receipt()?,
-    _ => false,
-};
-if is_lost()? {
-    let what = format!("volume {volume} is lost: its files are missing from this state directory");
-    return Err(CommandError::failed(what).hint("export on another node, or from an earlier backup; `cellfs status` has the other remedies"));
-}
-if is_received { return Ok(()); }
-if node.is_some() { return Err(NotReceived(volume.clone()).into()); }
+    let is_lost = || list_lost_volumes(state).map(|lost| lost.contains(volume));
+    let is_received = match node {
+        Some(node) if !is_lost()? || may_arrive() => node.await_receipt()?,
+        _ => false,
+    };
+    if is_lost()? {
+        let what =
+            format!("volume {volume} is lost: its files are missing from this state directory");
+        return Err(CommandError::failed(what).hint("export on another node, or from an earlier backup; `cellfs status` has the other remedies"));
+    }
+    if is_received {
+        return Ok(());
+    }
+    if node.is_some() {
+        return Err(NotReceived(volume.clone()).into());
+    }
     if !AwaitedMarks(state).includes(volume)? {
         return Ok(());
     }
@@ -458,10 +463,10 @@ fn list_volumes(state: &Path) -> CommandResult<Vec<VolumeName>> {
     })?;
     let names = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let mut names: Vec<VolumeName> = names.collect();
-// Another volume must not be taken for the only one.
-names.extend(list_lost_volumes(state)?);
-names.sort();
-names.dedup();
+    // Another volume must not be taken for the only one.
+    names.extend(list_lost_volumes(state)?);
+    names.sort();
+    names.dedup();
     Ok(names)
 }
 
@@ -505,7 +510,7 @@ impl ExtractionRun<'_> {
         self.progress.total = items.len();
         let mut first_names = HashMap::new();
         let mut written = Vec::new();
-let mut without_attributes = Vec::new();
+        let mut without_attributes = Vec::new();
         for item in items {
             (self.show)(self.progress);
             self.progress.entries += 1;
@@ -513,12 +518,16 @@ let mut without_attributes = Vec::new();
                 .identity
                 .and_then(|identity| first_names.get(&identity).copied());
             match self.write(item, first_name) {
-                Ok(_) if matches!(item.content, ItemContent::Directory) => { self.report.directories += u64::from(!item.path.is_root());
-without_attributes.push(item);
+                Ok(_) if matches!(item.content, ItemContent::Directory) => {
+                    self.report.directories += u64::from(!item.path.is_root());
+                    without_attributes.push(item);
                     written.push(item);
                 }
-                Ok(entry) => { if entry == WrittenEntry::Inode && self.is_verified() { without_attributes.push(item); }
-written.push(item);
+                Ok(entry) => {
+                    if entry == WrittenEntry::Inode && self.is_verified() {
+                        without_attributes.push(item);
+                    }
+                    written.push(item);
                     self.report.files += 1;
                     if let Some(identity) = item.identity {
                         first_names.entry(identity).or_insert(&item.path);
@@ -541,7 +550,7 @@ written.push(item);
         }
         (self.show)(self.progress);
         self.target.sync_entry(&self.names.dir);
-self.target.finish(&mut self.report)?;
+        self.target.finish(&mut self.report)?;
         Ok(self.report)
     }
 
@@ -561,12 +570,15 @@ self.target.finish(&mut self.report)?;
             (self.show)(self.progress);
             self.progress.entries += 1;
             let reason = match self.is_on_disk(item) {
-Ok(true) => continue,
-Ok(false) => "the exported entry differs from the folder's".to_owned(),
-Err(ContentFailure::Write(error)) => format!("cannot read it back: {error}"),
-Err(failure) => { self.report.add_problem(Some(&item.path), failure); continue; }
-};
-self.report.add_target_problem(&item.path, reason);
+                Ok(true) => continue,
+                Ok(false) => "the exported entry differs from the folder's".to_owned(),
+                Err(ContentFailure::Write(error)) => format!("cannot read it back: {error}"),
+                Err(failure) => {
+                    self.report.add_problem(Some(&item.path), failure);
+                    continue;
+                }
+            };
+            self.report.add_target_problem(&item.path, reason);
         }
         Ok(())
     }
@@ -632,17 +644,24 @@ self.report.add_target_problem(&item.path, reason);
     fn write(
         &mut self,
         item: &ExtractionItem,
-        first_name: Option<&VolumePath>, ) -> Result<WrittenEntry, ContentFailure> {
+        first_name: Option<&VolumePath>,
+    ) -> Result<WrittenEntry, ContentFailure> {
         let path = &item.path;
         if path.starts_with(&self.names.dir) {
             self.target.ensure_directory(&self.names.dir)?;
         }
         if let Some(first_name) = first_name {
-            let Err(error) = self.target.link(first_name, path) else { return Ok(WrittenEntry::HardLink); };
-            let reason = format!("written as a copy, because a hard link failed: {error}"); self.report.add_target_problem(path, reason);
+            let Err(error) = self.target.link(first_name, path) else {
+                return Ok(WrittenEntry::HardLink);
+            };
+            let reason = format!("written as a copy, because a hard link failed: {error}");
+            self.report.add_target_problem(path, reason);
         }
         match &item.content {
-            ItemContent::Directory => { self.target.create_directory(path)?; return Ok(WrittenEntry::Inode); }
+            ItemContent::Directory => {
+                self.target.create_directory(path)?;
+                return Ok(WrittenEntry::Inode);
+            }
             ItemContent::Special(kind, device) => self.target.create_node(path, *kind, *device)?,
             ItemContent::Symlink(source) => {
                 let text = self.reader.read_link(source)?;
@@ -654,8 +673,9 @@ self.report.add_target_problem(&item.path, reason);
             }
         }
         if !self.is_verified() {
-            self.target.set_attributes(path, &item.attributes); }
-Ok(WrittenEntry::Inode)
+            self.target.set_attributes(path, &item.attributes);
+        }
+        Ok(WrittenEntry::Inode)
     }
 
     fn report_failure(&mut self, item: &ExtractionItem, failure: ContentFailure) {
@@ -667,8 +687,12 @@ Ok(WrittenEntry::Inode)
                 .allocate(name.as_ref().map_or(&[][..], |name| name.as_bytes()));
             let kept = self.target.ensure_directory(&self.names.dir);
             let kept = kept.and_then(|()| self.target.name_file(&place));
-            if kept.is_ok() { self.target.sync_entry(&place); problem.saved_as = Some(place); } }
-self.report.target_problems += usize::from(matches!(failure, ContentFailure::Write(_)));
+            if kept.is_ok() {
+                self.target.sync_entry(&place);
+                problem.saved_as = Some(place);
+            }
+        }
+        self.report.target_problems += usize::from(matches!(failure, ContentFailure::Write(_)));
         self.target.discard_file();
         self.report.problems.push(problem);
     }

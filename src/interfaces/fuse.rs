@@ -144,7 +144,9 @@ impl Filesystem for FuseAdapter {
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let _guard = self.begin_request("lookup");
-if self.is_volume_lost() { return reply.error(Errno::EIO); }
+        if self.is_volume_lost() {
+            return reply.error(Errno::EIO);
+        }
         let script = &self.shared.events.script;
         let Some(reply) = script.lookup(&self.fs, req, parent.0, name, reply) else {
             return;
@@ -189,7 +191,9 @@ if self.is_volume_lost() { return reply.error(Errno::EIO); }
         reply: ReplyAttr,
     ) {
         let _guard = self.begin_request("setattr");
-if self.is_volume_lost() { return reply.error(Errno::EIO); }
+        if self.is_volume_lost() {
+            return reply.error(Errno::EIO);
+        }
         if self.is_event_helper(req) {
             return script::reply_unchanged(&self.fs, ino.0, reply);
         }

@@ -99,7 +99,9 @@ fn repair_or_note_shallow_file(state: &Path, path: &Path) -> io::Result<()> {
 pub(super) fn watch_files(jobs: &Jobs, state: &Path, folders: &Arc<FolderTable>) {
     let state = state.to_owned();
     let folders = folders.clone();
-    jobs.spawn("state-files", move || renew_lists(state.clone(), folders.clone()));
+    jobs.spawn("state-files", move || {
+        renew_lists(state.clone(), folders.clone())
+    });
 }
 
 async fn renew_lists(state: PathBuf, folders: Arc<FolderTable>) {

@@ -320,7 +320,7 @@ impl BackupService {
         }
 
         // An earlier backup may be the last copy of a lost volume.
-if self.is_in_touch() && self.volumes.list_lost()?.is_empty() {
+        if self.is_in_touch() && self.volumes.list_lost()?.is_empty() {
             let mut running_ms = lock(&self.state.running_ms);
             *running_ms += u64::try_from(elapsed.as_millis()).unwrap_or(0);
             let now = (now_s, *running_ms);

@@ -229,9 +229,17 @@ impl HealthService {
         });
         reasons.extend(full.map(|why| reason(Yellow, "quota-full", why)));
         for id in volumes.iter().map(|volume| volume.name()) {
-let code = if self.volumes.awaited.is_lost(id) { "volume-lost" } else { "volume-incomplete" };
-reasons.extend(self.volumes.describe_awaited(id).map(|why| reason(Yellow, code, why)));
-}
+            let code = if self.volumes.awaited.is_lost(id) {
+                "volume-lost"
+            } else {
+                "volume-incomplete"
+            };
+            reasons.extend(
+                self.volumes
+                    .describe_awaited(id)
+                    .map(|why| reason(Yellow, code, why)),
+            );
+        }
         let stranded = describe_stranded_changes(&self.volumes).into_iter();
         reasons.extend(stranded.map(|why| reason(Yellow, "volume-removed", why)));
         let stuck = volumes
@@ -255,9 +263,12 @@ reasons.extend(self.volumes.describe_awaited(id).map(|why| reason(Yellow, code, 
         }
         let outdated = self.checkout.list_failures().into_iter();
         reasons.extend(outdated.map(|why| reason(Yellow, "checkout-behind", why)));
-        let hidden = volumes.iter().flat_map(|volume| self.folders.describe_unadopted_files(volume, HiddenFilesWait::Brief));
-reasons.extend(hidden.map(|why| reason(Yellow, "files-hidden", why)));
-let dead = self.folders.describe_dead_mounts().into_iter();
+        let hidden = volumes.iter().flat_map(|volume| {
+            self.folders
+                .describe_unadopted_files(volume, HiddenFilesWait::Brief)
+        });
+        reasons.extend(hidden.map(|why| reason(Yellow, "files-hidden", why)));
+        let dead = self.folders.describe_dead_mounts().into_iter();
         reasons.extend(dead.map(|why| reason(Yellow, "mount-dead", why)));
         let unprotected = self.backups.list_problems().into_iter();
         reasons.extend(unprotected.map(|why| reason(Yellow, "backup-incomplete", why)));

@@ -419,7 +419,7 @@ impl Volume {
             adopts_latest_rules: AtomicBool::new(false),
             is_sealed: AtomicBool::new(false),
             write_stops: Default::default(),
-is_lost: AtomicBool::new(false),
+            is_lost: AtomicBool::new(false),
         });
         let last_admitted = committing::correction::find_last_admitted(&found.entries);
         match start {
@@ -430,8 +430,8 @@ is_lost: AtomicBool::new(false),
             }
         }
         volume.removals()?;
-committing::mapped_stores::load_lost_stores(&volume)?;
-// The view of a deferred recovery is provisional.
+        committing::mapped_stores::load_lost_stores(&volume)?;
+        // The view of a deferred recovery is provisional.
         if !volume.is_waiting_for_space() {
             volume.holds.load(start);
         }

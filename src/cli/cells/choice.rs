@@ -41,7 +41,7 @@ const GRANTING_OR_DESTROYING: [&str; 24] = [
     "node secret replace",
     "volume url",
     "volume remove",
-"volume accept-loss",
+    "volume accept-loss",
     "volume retention",
     "volume purge",
     "copies drop",

@@ -335,11 +335,13 @@ impl FolderExport<'_> {
         if !report.problems.is_empty() {
             print_remarks(&report);
             let plain = suggest_plain_export(self.folder.volume.as_str());
-let hint = if report.lacks_content() {
-format!("only a running node fetches missing content; {plain}, as far as they can be read")
-} else {
-format!("the disk of the folder has refused these entries or attributes; {plain}")
-};
+            let hint = if report.lacks_content() {
+                format!(
+                    "only a running node fetches missing content; {plain}, as far as they can be read"
+                )
+            } else {
+                format!("the disk of the folder has refused these entries or attributes; {plain}")
+            };
             let what = "the export has the listed problems, so the folder stays";
             return Err(CommandError::failed(what).hint(hint));
         }

@@ -98,7 +98,9 @@ fn open_for_sync(dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<Option<File>> {
         return Ok(None);
     }
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(Some(rustix::fs::openat(dir, name, flags, Mode::empty())?.into()))
+    Ok(Some(
+        rustix::fs::openat(dir, name, flags, Mode::empty())?.into(),
+    ))
 }
 
 /// The directory that an extraction fills.
@@ -110,10 +112,10 @@ pub(super) struct ExtractionTarget {
     unfinished: String,
     /// For each attribute that could not be set and each cause: the first path, and the count.
     unset: BTreeMap<(String, i32), (VolumePath, u64)>,
-/// Whether each file and directory needs an `fsync` of its own.
-syncs_each_entry: bool,
-/// The first such `fsync` that has failed.
-sync_failure: Option<io::Error>,
+    /// Whether each file and directory needs an `fsync` of its own.
+    syncs_each_entry: bool,
+    /// The first such `fsync` that has failed.
+    sync_failure: Option<io::Error>,
 }
 
 impl ExtractionTarget {
@@ -129,7 +131,10 @@ impl ExtractionTarget {
             let _ = rustix::fs::fremovexattr(&root, name);
         }
         Ok(Self {
-            dir: dir.to_owned(), syncs_each_entry: is_on_fuse(&root), sync_failure: None, root,
+            dir: dir.to_owned(),
+            syncs_each_entry: is_on_fuse(&root),
+            sync_failure: None,
+            root,
             trail: OpenDirectoryTrail::default(),
             unfinished: format!(".cellfs-unfinished-{:x}", clock::now_ns()),
             unset: BTreeMap::new(),
@@ -245,7 +250,8 @@ impl ExtractionTarget {
         let synced = opened.and_then(|entry| entry.map_or(Ok(()), |entry| entry.sync_all()));
         if let Err(error) = synced {
             let what = format!("cannot sync /{path}: {error}");
-            self.sync_failure.get_or_insert_with(|| io::Error::new(error.kind(), what));
+            self.sync_failure
+                .get_or_insert_with(|| io::Error::new(error.kind(), what));
         }
     }
 
@@ -289,21 +295,27 @@ impl ExtractionTarget {
             let lacks_privilege =
                 !is_root && errno == Errno::PERM || what == OWNER && errno == Errno::INVAL;
             if lacks_privilege {
-report.notes.push(ExtractionRemark::new(Some(&path), reason));
-} else {
-report.add_target_problem(&path, reason);
-}
-}
+                report
+                    .notes
+                    .push(ExtractionRemark::new(Some(&path), reason));
+            } else {
+                report.add_target_problem(&path, reason);
+            }
+        }
 
-if let Some(failure) = self.sync_failure {
-return Err(failure);
-}
-// The extraction may have created the directories above its own.
-let parents = self.dir.ancestors().skip(1).map_while(|dir| File::open(dir).ok());
-for parent in parents.take_while(|parent| is_on_fuse(parent)) {
-parent.sync_all()?;
-}
-Ok(rustix::fs::syncfs(&self.root)?)
+        if let Some(failure) = self.sync_failure {
+            return Err(failure);
+        }
+        // The extraction may have created the directories above its own.
+        let parents = self
+            .dir
+            .ancestors()
+            .skip(1)
+            .map_while(|dir| File::open(dir).ok());
+        for parent in parents.take_while(|parent| is_on_fuse(parent)) {
+            parent.sync_all()?;
+        }
+        Ok(rustix::fs::syncfs(&self.root)?)
     }
 }
 

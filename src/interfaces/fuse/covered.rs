@@ -117,17 +117,25 @@ impl CoveredDirectory {
     }
 
     /// Returns what the folder hides, unless that is nothing but adopted originals, or is still being compared.
-    pub(super) fn find_unadopted(self: &Arc<Self>, volume: &Volume, wait: HiddenFilesWait) -> Option<HiddenFiles> {
+    pub(super) fn find_unadopted(
+        self: &Arc<Self>,
+        volume: &Volume,
+        wait: HiddenFilesWait,
+    ) -> Option<HiddenFiles> {
         let ledger = AdoptedFacts::path_in(volume.dir());
         let mut hidden = self.find_hidden(&ledger);
         if hidden == HiddenFiles::Unknown {
             let mut survey = lock(&self.survey);
             if wait == HiddenFilesWait::UntilCompared {
-                let waited = self.survey_ended.wait_while(survey, |survey| survey.is_running);
+                let waited = self
+                    .survey_ended
+                    .wait_while(survey, |survey| survey.is_running);
                 survey = waited.unwrap_or_else(PoisonError::into_inner);
             }
             // The previous result keeps the health steady during a long comparison.
-            let is_same_ledger = ledger.metadata().is_ok_and(|file| file.len() == survey.ledger_len);
+            let is_same_ledger = ledger
+                .metadata()
+                .is_ok_and(|file| file.len() == survey.ledger_len);
             if survey.is_running && (survey.found.is_none() || !is_same_ledger) {
                 return None;
             }
@@ -181,7 +189,12 @@ impl CoveredDirectory {
 }
 
 /// Returns the warning about what the folder on `dir` hides. `state` is the state directory of its node.
-pub(super) fn describe_hidden(dir: &Path, hidden: &HiddenFiles, is_read_only: bool, state: &Path) -> Option<String> {
+pub(super) fn describe_hidden(
+    dir: &Path,
+    hidden: &HiddenFiles,
+    is_read_only: bool,
+    state: &Path,
+) -> Option<String> {
     let dir = quote_for_shell(dir);
     let node = format_node_flag(state);
     let advice = if is_read_only {

@@ -47,7 +47,7 @@ struct ChangeQueue {
 pub(super) struct WatchEvents {
     pub(super) script: ReplayScript,
     helper: HelperProcess,
-mount_point: Mutex<PathBuf>,
+    mount_point: Mutex<PathBuf>,
     /// Read-locked during each call of the helper; see [`Self::between_calls`].
     calling: RwLock<()>,
     queue: Mutex<ChangeQueue>,
@@ -63,7 +63,7 @@ impl WatchEvents {
         kernel: Notifier,
     ) -> io::Result<()> {
         self.set_mount_point(dir);
-let events = self.clone();
+        let events = self.clone();
         let dir = dir.to_owned();
         let run = move || {
             let device = watchers::device_of(&dir);

@@ -12,8 +12,8 @@ use cellfs_base::path::quote_for_shell;
 use cellfs_base::sync::lock;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::adoption::commands::CoveredReport;
-use cellfs_services::volumes::{HiddenFilesWait, MountedFolders};
 use cellfs_services::volumes::reports::MountStatus;
+use cellfs_services::volumes::{HiddenFilesWait, MountedFolders};
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
 
@@ -31,7 +31,8 @@ pub struct FolderTable {
     mounting: Mutex<()>,
     last_mount: AtomicU64,
     devices: FolderDevices,
-state: PathBuf, }
+    state: PathBuf,
+}
 
 impl FolderTable {
     /// Creates the empty table of the node whose state directory is `state`.
@@ -41,7 +42,8 @@ impl FolderTable {
             mounts: Mutex::default(),
             mounting: Mutex::default(),
             last_mount: AtomicU64::default(),
-            devices: FolderDevices::load(state), state: state.to_owned(),
+            devices: FolderDevices::load(state),
+            state: state.to_owned(),
         }
     }
 
@@ -75,7 +77,7 @@ impl FolderTable {
 
     /// Describes the directory below a folder, or returns `None` if that is out of reach. Blocking.
     pub fn report_covered(&self, dir: &Path) -> CommandResult<Option<CoveredReport>> {
-self.follow_moves();
+        self.follow_moves();
         let mounts = lock(&self.mounts);
         let found = mounts.iter().rfind(|mount| mount.dir() == dir);
         let mount = found.ok_or_else(|| not_mounted(dir))?;
@@ -88,7 +90,7 @@ self.follow_moves();
 
     /// Blocking.
     fn describe_hidden_markers(&self) -> Vec<String> {
-self.follow_moves();
+        self.follow_moves();
         let to_parts = |mount: &FuseMount| {
             let covered = mount.covered().filter(|_| mount.is_attached())?;
             Some((mount.dir().to_owned(), covered, mount.volume().clone()))
@@ -129,7 +131,7 @@ self.follow_moves();
 
     /// Unmounts a folder and commits pending writes. Blocking.
     pub fn unmount(&self, dir: &Path) -> CommandResult<()> {
-self.follow_moves();
+        self.follow_moves();
         let found = lock(&self.mounts).extract_if(.., |m| m.dir() == dir).next();
         let m = found.ok_or_else(|| not_mounted(dir))?;
         let v = m.volume().clone();
@@ -151,7 +153,7 @@ self.follow_moves();
     }
 
     fn retain_mounts(&self, keep: impl Fn(&FuseMount) -> bool) {
-self.follow_moves();
+        self.follow_moves();
         let ended = Vec::from_iter(lock(&self.mounts).extract_if(.., |m| !keep(m)));
         for m in ended {
             if let Err(e) = m.unmount() {
@@ -168,7 +170,7 @@ self.follow_moves();
 
 impl MountedFolders for FolderTable {
     fn list(&self) -> Vec<MountStatus> {
-self.follow_moves();
+        self.follow_moves();
         lock(&self.mounts).iter().map(describe).collect()
     }
 
@@ -189,21 +191,26 @@ self.follow_moves();
             Some((mount.dir().to_owned(), covered, mount.is_read_only()))
         };
         let list_folders = || Vec::from_iter(lock(&self.mounts).iter().filter_map(to_parts));
-        if list_folders().iter().all(|(_, covered, _)| !covered.has_files()) {
+        if list_folders()
+            .iter()
+            .all(|(_, covered, _)| !covered.has_files())
+        {
             return Vec::new();
         }
 
         self.follow_moves();
         let folders = list_folders();
-        let described = folders.into_iter().filter_map(|(dir, covered, is_read_only)| {
-            let hidden = covered.find_unadopted(volume, wait)?;
-            describe_hidden(&dir, &hidden, is_read_only, &self.state)
-        });
+        let described = folders
+            .into_iter()
+            .filter_map(|(dir, covered, is_read_only)| {
+                let hidden = covered.find_unadopted(volume, wait)?;
+                describe_hidden(&dir, &hidden, is_read_only, &self.state)
+            });
         described.collect()
     }
 
     fn list_hiding_files(&self) -> Vec<PathBuf> {
-self.follow_moves();
+        self.follow_moves();
         let mut all = Vec::new();
         for mount in lock(&self.mounts).iter() {
             if let Some(covered) = mount.covered().filter(|_| mount.is_attached()) {
@@ -246,7 +253,7 @@ self.follow_moves();
     }
 
     fn unmount_all(&self) {
-self.follow_moves();
+        self.follow_moves();
         let all = std::mem::take(&mut *lock(&self.mounts));
         for m in all {
             let dir = m.dir().to_owned();

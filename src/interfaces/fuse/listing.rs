@@ -26,7 +26,9 @@ impl FuseAdapter {
     }
 
     pub(super) fn serve_opendir(&self, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        if self.is_volume_lost() { return reply.error(fuser::Errno::EIO); }
+        if self.is_volume_lost() {
+            return reply.error(fuser::Errno::EIO);
+        }
         let fh = 1 + self.shared.handles.fetch_add(1, Ordering::Relaxed);
         if self.fs.is_ordered(ino.0) {
             return reply.opened(FileHandle(fh), FopenFlags::empty());

@@ -248,7 +248,11 @@ impl FuseMount {
 
     /// Looks up the mount point in `table`. Returns the former path if the folder has another one now.
     pub(super) fn follow_move(&mut self, table: &[mount_table::MountEntry]) -> Option<PathBuf> {
-        let dir = self.shared.mount.locate(table).filter(|dir| *dir != self.dir)?;
+        let dir = self
+            .shared
+            .mount
+            .locate(table)
+            .filter(|dir| *dir != self.dir)?;
         self.shared.events.set_mount_point(&dir);
         Some(std::mem::replace(&mut self.dir, dir))
     }

@@ -251,7 +251,11 @@ impl BackupDir {
                 target.chunks = self.state.join(content_dir::LINK).join(&on_second_disk);
             }
 
-            if AwaitedMarks(&self.state).is_lost(id)? { AwaitedMarks(&dir).mark_lost(id)?; } else if saved.is_awaited { AwaitedMarks(&dir).mark(id)?; }
+            if AwaitedMarks(&self.state).is_lost(id)? {
+                AwaitedMarks(&dir).mark_lost(id)?;
+            } else if saved.is_awaited {
+                AwaitedMarks(&dir).mark(id)?;
+            }
             saved.heads = copy_volume(&volume, &target)?;
             if target.chunks != own_chunks && target.chunks.exists() {
                 // The link leads through that of the state directory, so that both disks can move.

@@ -111,9 +111,11 @@ impl UpkeepService {
         // The node closes a volume before it deletes the directory.
         if has_vanished(volume.dir())? && self.volumes.get(volume.name()).is_some() {
             let state = &self.volumes.options.state;
-// The open volume still has its view, so the mark withholds it only from the next start on.
-if !AwaitedMarks(state).is_lost(volume.name())? { AwaitedMarks(state).mark_lost(volume.name())?; }
-expected::note_lost_volume(state, volume.dir())?;
+            // The open volume still has its view, so the mark withholds it only from the next start on.
+            if !AwaitedMarks(state).is_lost(volume.name())? {
+                AwaitedMarks(state).mark_lost(volume.name())?;
+            }
+            expected::note_lost_volume(state, volume.dir())?;
             return Ok(());
         }
 

@@ -313,8 +313,9 @@ impl VolumeService {
                 .mark_lost(name)
                 .inspect_err(|_| drop(v.stop()))?;
         }
-        v.is_lost.store(self.awaited.is_lost(name), Ordering::Release);
-write_lock(&self.state.volumes).insert(name.clone(), v.clone());
+        v.is_lost
+            .store(self.awaited.is_lost(name), Ordering::Release);
+        write_lock(&self.state.volumes).insert(name.clone(), v.clone());
         wiring.announce(name);
         self.awaited.note_opening();
         Ok(v)
@@ -547,7 +548,7 @@ write_lock(&self.state.volumes).insert(name.clone(), v.clone());
         drop(guard);
         self.open_failures().remove(id);
         self.awaited.unmark(id)?;
-std::fs::remove_dir_all(trash)?;
+        std::fs::remove_dir_all(trash)?;
         disk.remove_volume(id)?;
         Ok(true)
     }

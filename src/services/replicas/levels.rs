@@ -65,7 +65,7 @@ pub struct LevelService {
     pub(crate) placement: Arc<PlacementService>,
     pub(crate) passes: Arc<PassTrigger>,
     pub(crate) holds: Arc<HoldReviewer>,
-pub(crate) folders: Arc<dyn MountedFolders>,
+    pub(crate) folders: Arc<dyn MountedFolders>,
 }
 
 cellfs_base::opaque_debug!(LevelService);

@@ -288,7 +288,8 @@ impl ReceiptService {
         let id = volume.name();
         let evidence = ReceiptEvidence {
             members: self.gather_members(id, Some(volume)),
-            is_lost: self.volumes.awaited.is_lost(id), has_commits: !volume.view().heads.is_empty(),
+            is_lost: self.volumes.awaited.is_lost(id),
+            has_commits: !volume.view().heads.is_empty(),
             lacks_announced_head: self.replication.lacks_announced_head(volume),
         };
         if !has_received(&evidence) {

@@ -3,8 +3,8 @@
 //! Threads: any that may block, but not the volume's worker. A FUSE worker may only take note of a loss.
 
 use std::collections::BTreeSet;
-use std::io::{self, Write};
 use std::fs::{self, File};
+use std::io::{self, Write};
 
 use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::durable;
@@ -82,8 +82,10 @@ pub fn note_lost_stores(volume: &Volume, ino: InodeNumber) {
 
     let mut lost = lock(&volume.mounts.lost_stores);
     let count = lost.len();
-lost.extend(paths.unwrap_or_else(|| vec![VolumePath::default()]));
-if lost.len() > count { publish_losses(volume, &lost); }
+    lost.extend(paths.unwrap_or_else(|| vec![VolumePath::default()]));
+    if lost.len() > count {
+        publish_losses(volume, &lost);
+    }
     drop(lost);
     // Readers must not see bytes that no version has.
     volume.invalidate_mounts(None, vec![CacheInvalidation::Content { ino }]);
@@ -99,7 +101,9 @@ pub fn report_lost_stores(volume: &Volume, path: &VolumePath) -> VolumeResult<()
     let all = std::mem::take(&mut *lost).into_iter();
     let (covered, others): (BTreeSet<_>, _) = all.partition(|file| may_lie_below(file, path));
     *lost = others;
-if !covered.is_empty() { publish_losses(volume, &lost); }
+    if !covered.is_empty() {
+        publish_losses(volume, &lost);
+    }
     describe_loss(&covered).map_or(Ok(()), |text| Err(VolumeError::Uncommitted(text)))
 }
 
@@ -120,7 +124,9 @@ fn decode_losses(bytes: &[u8]) -> BTreeSet<VolumePath> {
         return BTreeSet::from([VolumePath::default()]);
     };
     let paths = list.split(|byte| *byte == 0);
-    paths.map(|path| VolumePath::new(path).unwrap_or_default()).collect()
+    paths
+        .map(|path| VolumePath::new(path).unwrap_or_default())
+        .collect()
 }
 
 /// Shows the losses in the status, and keeps them for the next start.
@@ -139,14 +145,22 @@ fn store_losses(volume: &Volume, lost: &BTreeSet<VolumePath>) -> io::Result<()> 
     // The usual cause is a full disk, which still takes an empty file, but no replacement.
     let mut file = File::create(path)?;
     durable::sync_dir(volume.dir())?;
-    let bytes = lost.iter().flat_map(|file| [file.as_bytes(), b"\0"].concat());
+    let bytes = lost
+        .iter()
+        .flat_map(|file| [file.as_bytes(), b"\0"].concat());
     file.write_all(&Vec::from_iter(bytes))?;
     file.sync_all()
 }
 
 fn describe_loss(files: &BTreeSet<VolumePath>) -> Option<String> {
-    let name = |file: &VolumePath| if file.is_root() { "an unknown file".to_owned() } else { file.to_string() };
-let list = Vec::from_iter(files.iter().map(name)).join(", ");
+    let name = |file: &VolumePath| {
+        if file.is_root() {
+            "an unknown file".to_owned()
+        } else {
+            file.to_string()
+        }
+    };
+    let list = Vec::from_iter(files.iter().map(name)).join(", ");
     (!files.is_empty()).then(|| {
         format!(
             "changes that a program made in memory could not be stored, and are missing from these mapped files: \
@@ -162,7 +176,10 @@ mod tests {
     #[test]
     fn a_list_that_a_full_disk_has_cut_short_still_reports_a_loss() {
         let path = |bytes| VolumePath::new(bytes).unwrap();
-        assert_eq!(decode_losses(b"a/b\0c\0"), [path(b"a/b"), path(b"c")].into());
+        assert_eq!(
+            decode_losses(b"a/b\0c\0"),
+            [path(b"a/b"), path(b"c")].into()
+        );
         for bytes in [&b""[..], b"a/b\0c"] {
             assert_eq!(decode_losses(bytes), [VolumePath::default()].into());
         }

@@ -39,14 +39,11 @@ pub(super) struct EventReplayer<'a> {
 }
 
 impl<'a> EventReplayer<'a> {
-    pub(super) fn new(
-        events: &'a WatchEvents,
-        fs: VolumeFs,
-        kernel: Notifier,
-    ) -> Self {
+    pub(super) fn new(events: &'a WatchEvents, fs: VolumeFs, kernel: Notifier) -> Self {
         Self {
             events,
-            fs, kernel,
+            fs,
+            kernel,
             watched_at: BTreeMap::new(),
             former_names: HashMap::new(),
         }

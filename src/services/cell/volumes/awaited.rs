@@ -125,7 +125,8 @@ impl AwaitedMarks<'_> {
     pub fn give_up(self) -> io::Result<()> {
         // A join that has failed has marked whole volumes too.
         if !self.dir().join(LIST_MARK).try_exists()? {
-            for id in list_names(&self.dir())?.difference(&self.list_lost()?) { let note = format!("volume {id} had not arrived when this node began a new cell");
+            for id in list_names(&self.dir())?.difference(&self.list_lost()?) {
+                let note = format!("volume {id} had not arrived when this node began a new cell");
                 DamageNotes::in_dir(self.0).add(&note)?;
             }
         }
@@ -165,9 +166,9 @@ pub struct AwaitedVolumes {
 struct AwaitedState {
     lacks_list: bool,
     volumes: BTreeSet<VolumeName>,
-/// Those of `volumes` that the node has had.
-lost: BTreeSet<VolumeName>,
-/// The node knows no member that has anything, so it serves clients although the marks stay.
+    /// Those of `volumes` that the node has had.
+    lost: BTreeSet<VolumeName>,
+    /// The node knows no member that has anything, so it serves clients although the marks stay.
     is_suspended: bool,
 }
 
@@ -177,7 +178,8 @@ impl AwaitedVolumes {
         let dir = AwaitedMarks(state_dir).dir();
         let state = AwaitedState {
             lacks_list: dir.join(LIST_MARK).try_exists()?,
-            volumes: list_names(&dir)?, lost: AwaitedMarks(state_dir).list_lost()?,
+            volumes: list_names(&dir)?,
+            lost: AwaitedMarks(state_dir).list_lost()?,
             is_suspended: false,
         };
         Ok(Self {
@@ -249,8 +251,12 @@ impl AwaitedVolumes {
     pub fn clear(&self) -> io::Result<()> {
         AwaitedMarks(&self.state_dir).clear()?;
         self.update(|state| {
-*state = AwaitedState { volumes: state.lost.clone(), lost: state.lost.clone(), ..AwaitedState::default() };
-});
+            *state = AwaitedState {
+                volumes: state.lost.clone(),
+                lost: state.lost.clone(),
+                ..AwaitedState::default()
+            };
+        });
         Ok(())
     }
 
@@ -264,14 +270,17 @@ impl AwaitedVolumes {
     /// Marks a volume that has lost all its commits. Blocking.
     pub(super) fn mark_lost(&self, id: &VolumeName) -> io::Result<()> {
         AwaitedMarks(&self.state_dir).mark_lost(id)?;
-self.update(|state| _ = state.lost.insert(id.clone()));
-self.mark(id)
+        self.update(|state| _ = state.lost.insert(id.clone()));
+        self.mark(id)
     }
 
     /// Removes the mark of a volume that has arrived, or is gone. Blocking.
     pub(super) fn unmark(&self, id: &VolumeName) -> io::Result<()> {
         AwaitedMarks(&self.state_dir).remove(id.as_str())?;
-        self.update(|state| { state.volumes.remove(id); state.lost.remove(id); });
+        self.update(|state| {
+            state.volumes.remove(id);
+            state.lost.remove(id);
+        });
         Ok(())
     }
 
@@ -284,7 +293,8 @@ self.mark(id)
 impl VolumeService {
     /// Returns whether this node cannot yet tell what a volume has, or whether the volume exists.
     pub fn is_awaited(&self, id: &VolumeName) -> bool {
-        self.awaited.is_lost(id) && self.get(id).is_some() || !self.awaited.is_suspended() && self.lacks_first_state(id)
+        self.awaited.is_lost(id) && self.get(id).is_some()
+            || !self.awaited.is_suspended() && self.lacks_first_state(id)
     }
 
     /// Like [`Self::is_awaited`], also while the node serves clients for lack of a member that knows more.
@@ -320,9 +330,9 @@ impl VolumeService {
             return Ok(());
         }
         if self.awaited.is_lost(id) && self.members.others().is_empty() {
-return Err(NotReceived(self.name_of(id)));
-}
-let receipt = self.awaited.until(|| !self.is_awaited(id));
+            return Err(NotReceived(self.name_of(id)));
+        }
+        let receipt = self.awaited.until(|| !self.is_awaited(id));
         let _looked_at_below = timeout(RECEIPT_WAIT, receipt).await;
 
         // The settings that have arrived meanwhile may say that the client's name is that of another volume.
@@ -335,8 +345,11 @@ let receipt = self.awaited.until(|| !self.is_awaited(id));
     /// Like [`Self::require`], for a command that would take a volume that has not arrived for an empty one.
     pub fn require_received(&self, name: Option<VolumeName>) -> CommandResult<Arc<Volume>> {
         let id = name.unwrap_or_else(|| self.default_id());
-        if self.awaited.is_lost(&id) { return Err(CommandError::failed(self.describe_loss(&id))); }
-if self.is_awaited(&id) { return Err(NotReceived(self.name_of(&id)).into());
+        if self.awaited.is_lost(&id) {
+            return Err(CommandError::failed(self.describe_loss(&id)));
+        }
+        if self.is_awaited(&id) {
+            return Err(NotReceived(self.name_of(&id)).into());
         }
         self.require(Some(id))
     }
@@ -377,7 +390,6 @@ if self.is_awaited(&id) { return Err(NotReceived(self.name_of(&id)).into());
             || folders.is_ok_and(|folders| folders.iter().any(|folder| folder.volume == *id))
     }
 
-
     fn has_gossiped_heads(&self, id: &VolumeName) -> bool {
         let key = format!("{HEADS_PREFIX}{id}");
         let is_gossiped = |peer| {
@@ -392,8 +404,10 @@ if self.is_awaited(&id) { return Err(NotReceived(self.name_of(&id)).into());
         if !self.is_awaited(id) {
             return None;
         }
-        if self.awaited.is_lost(id) { return Some(self.describe_loss(id)); }
-let remedy = if self.members.has_connected_peers() {
+        if self.awaited.is_lost(id) {
+            return Some(self.describe_loss(id));
+        }
+        let remedy = if self.members.has_connected_peers() {
             "wait until a member has sent it"
         } else if self.members.require_administrator().is_err() {
             "connect to a member. If all others are permanently gone, copy your files out of the folder"

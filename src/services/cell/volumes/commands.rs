@@ -79,8 +79,14 @@ impl VolumeService {
         table.add_blocking(self, |this, ListVolumesCommand| this.list_volumes());
         table.add_blocking(self, Self::default_branch);
         table.add_blocking(self, Self::ignored);
-table.add_blocking(self, Self::accept_loss);
-table.add_blocking(self, |this, ListLossesCommand| { Ok(this.list_lost()?.iter().map(|id| this.describe_loss(id)).collect()) });
+        table.add_blocking(self, Self::accept_loss);
+        table.add_blocking(self, |this, ListLossesCommand| {
+            Ok(this
+                .list_lost()?
+                .iter()
+                .map(|id| this.describe_loss(id))
+                .collect())
+        });
         table.add_blocking(self, |this, StoredPathCommand(of)| {
             Ok(to_stored_path(&this.require(of.volume)?, &of.path)?)
         });

@@ -84,7 +84,11 @@ impl VolumeService {
     }
 
     /// Fails if a volume is lost, unless a connected member supplies it within `patience`.
-    pub async fn await_lost_volume(self: &Arc<Self>, id: &VolumeName, patience: Duration) -> CommandResult<()> {
+    pub async fn await_lost_volume(
+        self: &Arc<Self>,
+        id: &VolumeName,
+        patience: Duration,
+    ) -> CommandResult<()> {
         if self.awaited.is_lost(id) && self.members.has_connected_peers() {
             let arrival = self.awaited.until(|| !self.awaited.is_lost(id));
             let _looked_at_below = timeout(patience, arrival).await;

@@ -298,8 +298,13 @@ impl LevelService {
                 return Err(CommandError::failed(failure));
             }
             // A new member would conclude that no node has more than itself.
-if is_awaited && this.volumes.awaited.is_lost(&volume) { return Err(CommandError::failed(format!("this node has lost volume {volume}"))); }
-let volume = this.volumes.get(&volume); let found = volume.map(|v| this.read_version(&v, &path));
+            if is_awaited && this.volumes.awaited.is_lost(&volume) {
+                return Err(CommandError::failed(format!(
+                    "this node has lost volume {volume}"
+                )));
+            }
+            let volume = this.volumes.get(&volume);
+            let found = volume.map(|v| this.read_version(&v, &path));
             let found = found.transpose().map_err(CommandError::failed)?;
             let version = PathVersion {
                 takes_writes: this.members.takes_writes(),

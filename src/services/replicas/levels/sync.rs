@@ -41,12 +41,16 @@ impl LevelService {
             return self.sync_writes(what, observer).await;
         }
         let volume = self.volumes.require(what.of.volume.clone())?;
-        self.volumes.await_lost_volume(volume.name(), what.demand.timeout).await?;
+        self.volumes
+            .await_lost_volume(volume.name(), what.demand.timeout)
+            .await?;
 
         // The other writes spread all the same.
         let report = self.sync_writes(what, observer).await?;
         let hidden = self.blocking_with(&volume, |service, volume| {
-            Ok(service.folders.describe_unadopted_files(volume, HiddenFilesWait::UntilCompared))
+            Ok(service
+                .folders
+                .describe_unadopted_files(volume, HiddenFilesWait::UntilCompared))
         });
         let hidden = hidden.await?;
         if hidden.is_empty() {

@@ -56,8 +56,8 @@ pub(super) struct ReceiptEvidence {
     pub(super) lacks_announced_head: bool,
     /// Whether this node has had the volume, and has lost it.
     pub(super) is_lost: bool,
-/// Whether this node has any commit of the volume.
-pub(super) has_commits: bool,
+    /// Whether this node has any commit of the volume.
+    pub(super) has_commits: bool,
 }
 
 /// Returns whether the node may show the volume to clients.
@@ -90,7 +90,9 @@ pub(super) fn has_received(evidence: &ReceiptEvidence) -> bool {
     let is_all_here = hosts().all(MemberEvidence::adds_nothing);
     if evidence.is_lost {
         // A member that has joined after the loss has never heard of the volume, or has only its own commits.
-        let is_from_joiner = members.iter().any(|member| member.awaits() && member.has_head_here);
+        let is_from_joiner = members
+            .iter()
+            .any(|member| member.awaits() && member.has_head_here);
         return is_all_here && evidence.has_commits && !is_from_joiner;
     }
     has_said(MemberWord::HasNone) || is_all_here
@@ -188,7 +190,10 @@ mod tests {
 
     #[test]
     fn a_lost_volume_is_received_only_with_commits() {
-        let joiner = MemberEvidence { has_head_here: true, ..connected(JOINING) };
+        let joiner = MemberEvidence {
+            has_head_here: true,
+            ..connected(JOINING)
+        };
         for (members, has_commits, expected) in [
             (vec![], false, false),
             (vec![], true, true),
@@ -197,7 +202,11 @@ mod tests {
             (vec![joiner], true, false),
             (vec![connected(ARRIVED), away(None)], true, true),
         ] {
-            let evidence = ReceiptEvidence { is_lost: true, has_commits, ..evidence_of(&members) };
+            let evidence = ReceiptEvidence {
+                is_lost: true,
+                has_commits,
+                ..evidence_of(&members)
+            };
             assert_eq!(has_received(&evidence), expected, "{evidence:?}");
         }
     }
