@@ -6,7 +6,7 @@ use std::process::Command;
 
 use cellfs_base::known_folders::KnownFolders;
 use cellfs_base::mount_table;
-use harness::observers::fetch_route;
+use harness::observers::{fetch_route, url_token_header};
 use harness::shell::sh;
 use harness::{RunningNode, SOON, TestCluster, program, run, wait_until};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
@@ -68,7 +68,8 @@ fn assert_withheld(lab: &TestCluster, node: &RunningNode) {
         &["volume", "export", text(&lab.path("export"))],
         "is lost",
     );
-    assert_eq!(fetch_route(node, "/v1/files/cell/", &[]).0, 503);
+    let token = url_token_header(node, &[]);
+    assert_eq!(fetch_route(node, "/v1/files/cell/", &["-H", &token]).0, 503);
     assert!(
         !Command::new("git")
             .args(["ls-remote", &node.url("cell")])

@@ -323,7 +323,8 @@ fn require_receipt(
     if is_lost()? {
         let what =
             format!("volume {volume} is lost: its files are missing from this state directory");
-        return Err(CommandError::failed(what).hint("export on another node, or from an earlier backup; `cellfs status` has the other remedies"));
+        let hint = "export on another node, or from an earlier backup; `cellfs status` has the other remedies";
+        return Err(CommandError::failed(what).hint(hint));
     }
     if is_received {
         return Ok(());

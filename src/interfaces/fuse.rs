@@ -107,6 +107,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn destroy(&self) {
+        self.shared.mount.note_end();
         self.end_locks();
         self.shared.release_covered();
     }

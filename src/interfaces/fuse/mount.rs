@@ -248,6 +248,9 @@ impl FuseMount {
 
     /// Looks up the mount point in `table`. Returns the former path if the folder has another one now.
     pub(super) fn follow_move(&mut self, table: &[mount_table::MountEntry]) -> Option<PathBuf> {
+        if !self.is_alive() {
+            return None;
+        }
         let dir = self
             .shared
             .mount

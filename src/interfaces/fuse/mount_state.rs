@@ -22,6 +22,8 @@ struct CachedMountState {
     emulates_no_dir_atime: bool,
     is_detached: bool,
     is_outdated: bool,
+    /// The connection has ended, so the kernel may give the id and the device to another folder.
+    has_ended: bool,
 }
 
 impl CachedMountState {
@@ -30,7 +32,9 @@ impl CachedMountState {
         let (_, known) = self.source.as_ref()?;
         let same_folder = || table.iter().filter(|entry| entry.device == known.device);
         // After an unmount, a new bind mount of the folder can get the same id.
-        let by_id = same_folder().find(|entry| entry.id == known.id && !self.is_detached);
+        let is_id_valid = !self.is_detached && !self.has_ended;
+        let by_id = same_folder()
+            .find(|entry| is_id_valid && entry.id == known.id && entry.source == known.source);
         by_id.or_else(|| same_folder().find(|entry| entry.dir == known.dir))
     }
 }
@@ -51,6 +55,7 @@ impl MountState {
             emulates_no_dir_atime: options.no_dir_atime && !rustix::process::geteuid().is_root(),
             is_detached: false,
             is_outdated: true,
+            has_ended: false,
         };
     }
 
@@ -78,6 +83,10 @@ impl MountState {
         let entry = state.find_in(table)?;
         state.source.as_mut()?.1 = entry.clone();
         Some(entry.dir.clone())
+    }
+
+    pub(super) fn note_end(&self) {
+        lock(&self.0).has_ended = true;
     }
 
     pub(super) fn is_attached(&self) -> bool {
