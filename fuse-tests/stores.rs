@@ -1,5 +1,6 @@
 //! The stores of real programs: one conflict for each, whose sides are whole.
 
+mod hints;
 mod other_ways;
 mod programs;
 mod sequences;
@@ -93,7 +94,7 @@ fn a_database_that_a_laptop_only_opens_is_one_conflict_until_a_person_settles_it
         assert!(!conflict.store.as_ref().expect("a store").changed);
         let warnings = node.status().warnings.join("\n");
         assert!(
-            warnings.contains("do not use it") && warnings.contains("cellfs order"),
+            warnings.contains("cannot open it") && warnings.contains("cellfs order"),
             "{warnings}"
         );
     }
@@ -113,8 +114,12 @@ fn a_database_that_a_laptop_only_opens_is_one_conflict_until_a_person_settles_it
         "{exported:?}"
     );
 
-    // The program's own run removes the conflicts of single files.
-    programs::try_script(LEVELDB.read, &b.at("work"), &[]);
+    let refused = programs::try_script(LEVELDB.read, &b.at("work"), &[]);
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("resource busy"),
+        "{refused:?}"
+    );
+    assert_eq!(b.read("work/db/notes.txt"), "one\n2\nthree\n");
     b.write("work/db/000999.log", "");
     converge(&[&a, &b]);
     let open = File::open(a.at("work/db/LOCK")).expect("opened");
@@ -149,7 +154,7 @@ fn a_database_that_a_laptop_only_opens_is_one_conflict_until_a_person_settles_it
         );
         assert_eq!(node.read("work/db/notes.txt"), "one\n2\nthree\n");
         assert_eq!(list_conflicts(node), []);
-        assert!(!node.status().warnings.join("\n").contains("do not use it"));
+        assert!(!node.status().warnings.join("\n").contains("cannot open it"));
     }
 }
 
@@ -334,7 +339,7 @@ fn a_side_is_not_taken_while_no_connected_node_has_its_content() {
         refusal.contains("vault/large") && refusal.contains("no connected node"),
         "{refusal}"
     );
-    assert_eq!(b.read("vault/small"), "small");
+    assert!(b.at("vault/small").exists());
 
     let a = a.start();
     wait_until(SOON, || resolve(&b, "vault", "a").is_ok(), || b.log());
@@ -426,4 +431,38 @@ fn a_side_is_not_taken_while_a_local_file_is_in_its_way() {
     fs::remove_file(a.at("vault/index/notes.local")).expect("removed");
     resolve(&a, "vault", b.name()).expect("settled");
     assert_eq!(a.read("vault/index"), "file");
+}
+
+#[needs::fuse]
+#[test]
+fn an_unsettled_store_can_be_listed_moved_and_removed_but_not_opened() {
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    harness::shell::sh(a.dir(), "mkdir db; echo -n MANIFEST-1 >db/CURRENT");
+    work_apart(&a, &b, || {
+        a.write("db/000003.log", "a");
+        b.write("db/000004.log", "b");
+    });
+    let assert_refused = |path: PathBuf| {
+        for write in [false, true] {
+            let opened = File::options().read(true).write(write).open(&path);
+            assert_eq!(
+                opened.expect_err("refused").kind(),
+                std::io::ErrorKind::ResourceBusy
+            );
+        }
+    };
+    assert_refused(a.at("db/CURRENT"));
+    assert_eq!(a.read(".cellfs/at/main/db/000004.log"), "b");
+    let b = b.stop().start();
+    assert_refused(b.at("db/CURRENT"));
+
+    fs::rename(a.at("db"), a.at("moved")).expect("moved");
+    assert_refused(a.at("moved/CURRENT"));
+    assert_eq!(fs::read_dir(a.at("moved")).expect("listed").count(), 3);
+    fs::remove_dir_all(a.at("moved")).expect("removed");
+    converge(&[&a, &b]);
+    let path = list_conflicts(&a).remove(0).path.to_string();
+    resolve(&a, &path, b.name()).expect("settled");
+    assert_eq!(a.read(&format!("{path}/000004.log")), "b");
 }

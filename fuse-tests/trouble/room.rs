@@ -512,3 +512,27 @@ fn the_bytes_of_a_refused_write_leave_the_folder() {
     };
     wait_until(SOON, is_old, || "the refused bytes stay".to_owned());
 }
+
+#[needs::fuse]
+#[test]
+fn a_read_of_content_that_does_not_fit_fails_for_lack_of_room() {
+    let lab = TestCluster::new();
+    let disk = mount_small_disk(&lab, "laptop");
+    let desktop = lab.first("desktop");
+    let laptop = lab.node("laptop").join(&desktop.invite(1)).start();
+    let film = fresh_noise(48 << 20);
+    desktop.write("film.mp4", &film);
+    harness::copies::wait_for_file(&laptop, "film.mp4", film.len());
+
+    let refusal = fs::read(laptop.at("film.mp4")).expect_err("the film does not fit");
+    assert_eq!(refusal.kind(), ErrorKind::StorageFull, "{refusal}");
+    let is_explained = || {
+        let status = laptop.cli(&["status"]);
+        status.contains("large file film.mp4: cannot write the content to this node's disk")
+    };
+    wait_until(SOON, is_explained, || laptop.cli(&["status"]));
+
+    mount_remount(&disk, MountFlags::empty(), c"size=200m").expect("more room");
+    let is_whole = || fs::read(laptop.at("film.mp4")).is_ok_and(|bytes| bytes == film);
+    wait_until(SOON, is_whole, || laptop.cli(&["status"]));
+}

@@ -1,5 +1,7 @@
 //! The commands `conflicts`, `resolve` and `merges`.
 
+mod hint_place;
+
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -11,7 +13,6 @@ use cellfs_base::readable::format_bytes;
 use cellfs_base::text_file;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::history::commands::{
     CheckoutCommand, ConflictsCommand, KeepBothCommand, MergesCommand, RequestedResolution,
     ResolveCommand,
@@ -19,9 +20,10 @@ use cellfs_services::history::commands::{
 use cellfs_services::history::reports::{ChangeReport, ConflictCheckout};
 use cellfs_services::members::commands::MembersCommand;
 use cellfs_services::volumes::commands::PathRequest;
-use cellfs_services::volumes::reports::{ConflictReport, MountStatus, VersionReport};
+use cellfs_services::volumes::reports::{ConflictReport, VersionReport};
 use clap::Args;
 
+use self::hint_place::HintPlace;
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::history::{ScratchDirGuard, print_change};
 use super::output::{
@@ -44,31 +46,13 @@ pub(super) struct ConflictsArgs {
 }
 
 /// Returns the command line for each conflict of a git repository, by the position of the conflict.
-fn git_commands(
-    client: &mut ControlClient,
-    volume: &str,
-    conflicts: &[ConflictReport],
-) -> CommandResult<Vec<(usize, String)>> {
-    if conflicts
-        .iter()
-        .all(|conflict| conflict.repository.is_none())
-    {
-        return Ok(Vec::new());
-    }
-    let mounts = client.call(&StatusCommand)?.mounts;
-    let shows_volume = |mount: &&MountStatus| mount.volume == volume;
-    let mount = mounts
-        .iter()
-        .filter(shows_volume)
-        .min_by_key(|mount| mount.read_only);
-    let top = mount.map_or_else(|| Path::new(""), |mount| &mount.dir);
-    let commands = conflicts
-        .iter()
-        .enumerate()
-        .filter_map(|(position, conflict)| {
-            Some((position, conflict.repository.as_ref()?.command_line(top)))
-        });
-    Ok(commands.collect())
+fn git_commands(place: &HintPlace, conflicts: &[ConflictReport]) -> Vec<(usize, String)> {
+    let top = place.folder.as_deref().unwrap_or_else(|| Path::new(""));
+    let describe = |(position, conflict): (usize, &ConflictReport)| {
+        let repository = conflict.repository.as_ref()?;
+        Some((position, repository.command_line(top, &conflict.path)))
+    };
+    conflicts.iter().enumerate().filter_map(describe).collect()
 }
 
 fn author_label(v: &VersionReport) -> String {
@@ -107,7 +91,12 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
             break (some.volume, some.syncthing_total);
         }
     };
-    let commands = git_commands(&mut client, &volume, &all)?;
+    let place = if all.is_empty() && warnings.is_empty() && set_aside.is_empty() {
+        HintPlace::default()
+    } else {
+        HintPlace::find(&mut client, &volume, &args.volume, &args.show.state)?
+    };
+    let commands = git_commands(&place, &all);
     if args.show.json {
         let mut report = serde_json::json!({ "conflicts": all });
         for (position, command) in commands {
@@ -131,15 +120,16 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
 
     // Standard output stays empty without conflicts, because scripts test for that.
     for warning in &warnings {
-        print_note(format!("warning: {warning}"));
+        print_note(format!("warning: {}", place.complete(warning)));
     }
     for dir in &set_aside {
         print_line(format!("set aside: {}", dir.display()))?;
     }
     if !set_aside.is_empty() {
-        print_note(
-            "The voters of an ordered directory never accepted these changes. Copy what you need from there, then run: cellfs space remove DIRECTORY",
-        );
+        print_note(format!(
+            "The voters of an ordered directory never accepted these changes. Copy what you need from there, then run: cellfs space remove DIRECTORY{}",
+            place.node_flag
+        ));
     }
     print_syncthing_copies(&syncthing_copies, syncthing_total)?;
     if all.is_empty() && !(set_aside.is_empty() && syncthing_copies.is_empty()) {
@@ -178,6 +168,11 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
     for (position, command) in &commands {
         print_line(format!("To settle {}: {command}", all[*position].path))?;
     }
+    if !commands.is_empty() && place.folder.is_none() {
+        print_note(format!(
+            "The volume {volume} has no folder on this machine. Mount it, and run these git commands at its top"
+        ));
+    }
     let mixed: Vec<_> = all
         .iter()
         .filter(|conflict| conflict.is_mixed_upload())
@@ -189,11 +184,15 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
         ));
     }
     let stores = Vec::from_iter(all.iter().filter(|conflict| conflict.store.is_some()));
-    stores.iter().copied().for_each(explain_store);
+    for store in &stores {
+        explain_store(&place, store);
+    }
     if all.len() > commands.len() + mixed.len() + stores.len() {
-        print_note(
-            "To keep one version: cellfs resolve PATH --take NODE. To combine them: cellfs resolve PATH --edit. To keep both: cellfs resolve PATH --keep-both",
-        );
+        let [take, edit, keep] = ["--take NODE", "--edit", "--keep-both"]
+            .map(|choice| place.resolve_command("PATH", choice));
+        print_note(format!(
+            "To keep one version: {take}. To combine them: {edit}. To keep both: {keep}"
+        ));
     }
     Ok(())
 }
@@ -213,7 +212,7 @@ fn print_syncthing_copies(copies: &BTreeSet<VolumePath>, total: u64) -> CommandR
 }
 
 /// Says what the conflict of a store means, and how to settle it.
-fn explain_store(conflict: &ConflictReport) {
+fn explain_store(place: &HintPlace, conflict: &ConflictReport) {
     let Some(store) = &conflict.store else {
         return;
     };
@@ -223,9 +222,10 @@ fn explain_store(conflict: &ConflictReport) {
         conflict.path.for_shell()
     };
     print_note(format!(
-        "Several nodes have changed the {} {path}, so do not use it yet. To keep the whole state of one: \
-         cellfs resolve {path} --take NODE",
-        store.noun()
+        "Several nodes have changed the {} {path}, so programs cannot open it until you choose one state. \
+         To keep the whole state of one node: {}",
+        store.noun(),
+        place.resolve_command(&path, "--take NODE")
     ));
     if store.changed {
         print_note(format!(
@@ -264,7 +264,39 @@ pub(super) struct ResolveArgs {
 pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let of = resolve_target(&mut client, &args.path, &args.volume)?;
-    let done = match &args.take {
+    let place = match &of.volume {
+        Some(name) => HintPlace::find(&mut client, name.as_str(), &args.volume, &args.show.state)?,
+        None => HintPlace::default(),
+    };
+    let done = send_choice(client, args, of).map_err(|failure| place.complete_failure(failure))?;
+    args.show.print(&done, |change| {
+        print_change(change, "resolved")?;
+        let mut kept = change.kept.iter();
+        kept.try_for_each(|path| {
+            print_line(format!("the other version is now {}", place.locate(path)))
+        })
+    })?;
+    let Some(store) = done.store else {
+        return Ok(());
+    };
+    if store.changed {
+        print_note(format!(
+            "The store had changed since its sides met. {} shows it as it was before this command",
+            place.locate(&store.previous)
+        ));
+    }
+    if let Some(advice) = store.advice {
+        print_note(advice);
+    }
+    Ok(())
+}
+
+fn send_choice(
+    mut client: ControlClient,
+    args: &ResolveArgs,
+    of: PathRequest,
+) -> CommandResult<ChangeReport> {
+    match &args.take {
         Some(take) => {
             let members = client.call(&MembersCommand)?;
             let names: Vec<_> = members.iter().map(|member| member.name.as_str()).collect();
@@ -273,25 +305,11 @@ pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
                 take,
                 of,
                 seen: Vec::new(),
-            })?
+            })
         }
-        None if args.keep_both => client.call(&KeepBothCommand(of))?,
-        None => edit(client, &args.show.state, of)?,
-    };
-    args.show.print(&done, |change| {
-        print_change(change, "resolved")?;
-        let mut kept = change.kept.iter();
-        kept.try_for_each(|path| {
-            print_line(format!("the other version is now {}", path.for_shell()))
-        })
-    })?;
-    if let Some(store) = done.store.filter(|store| store.changed) {
-        print_note(format!(
-            "The store had changed since its sides met. {} shows it as it was before this command",
-            store.previous.for_shell()
-        ));
+        None if args.keep_both => client.call(&KeepBothCommand(of)),
+        None => edit(client, &args.show.state, of),
     }
-    Ok(())
 }
 
 fn parse_take(text: &Path, node_names: &[&str]) -> CommandResult<RequestedResolution> {

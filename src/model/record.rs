@@ -24,6 +24,7 @@ pub mod git_tree;
 pub mod local_history;
 pub(crate) mod merged_time;
 pub mod model;
+pub mod partial_versions;
 pub mod ref_markers;
 pub mod refs;
 pub mod removal;

@@ -106,10 +106,16 @@ pub trait TransferStorage: Send + Sync + 'static {
     }
 }
 
-/// The content did not arrive in time, or no peer has the content.
+/// Why a range of a large file was not downloaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("cannot fetch chunks of a large file: {0}")]
-pub struct TransferError(pub String);
+pub enum TransferError {
+    /// The content did not arrive in time, or no peer has the content.
+    #[error("cannot fetch chunks of a large file: {0}")]
+    Unavailable(String),
+    /// A peer has sent content for which this node's disk has no room.
+    #[error("the disk has no room for the chunks of a large file")]
+    NoRoom,
+}
 
 /// Overall download progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -329,7 +335,7 @@ impl TransferService {
                 Err(_) => break "the download timed out",
             }
         };
-        Err(TransferError(why.to_owned()))
+        Err(TransferError::Unavailable(why.to_owned()))
     }
 
     /// Downloads whole files in the background. A head may be paired with the previous version,

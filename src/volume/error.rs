@@ -16,6 +16,24 @@ use crate::journal::JournalError;
 #[error("cannot fetch chunks of a large file: {0}")]
 pub struct ContentUnavailable(pub String);
 
+/// Why a fetcher has not brought content.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ContentFetchError {
+    /// The content has not arrived.
+    Unavailable(ContentUnavailable),
+    /// This node's disk cannot take the content.
+    NoRoom,
+}
+
+impl From<ContentFetchError> for VolumeError {
+    fn from(error: ContentFetchError) -> Self {
+        match error {
+            ContentFetchError::Unavailable(why) => why.into(),
+            ContentFetchError::NoRoom => ChunkError::Full.into(),
+        }
+    }
+}
+
 /// A failed volume operation. The `fs` module maps the variants to errno values.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -77,6 +95,11 @@ pub enum VolumeError {
     /// The quota or the protection of the volume forbids the change.
     #[error("{0}; {hint}", hint = .0.hint())]
     Limit(#[from] cellfs_base::volume_limits::LimitRefusal),
+    /// The file is data of a store that several nodes have changed.
+    #[error(
+        "several nodes have changed this store, so it cannot be opened until it is settled; see: cellfs conflicts"
+    )]
+    MixedStore,
     /// The node cannot keep a further lock.
     #[error("no locks are available")]
     TooManyLocks,

@@ -21,6 +21,7 @@ pub mod inode;
 pub mod inode_table;
 pub(crate) mod late_commits;
 pub mod locks;
+pub(crate) mod mixed_stores;
 pub(crate) mod mounts;
 pub mod name_change;
 pub(crate) mod name_tenures;

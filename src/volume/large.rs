@@ -62,7 +62,7 @@ use cellfs_storage::git::repo::BareRepo;
 use lru::LruCache;
 
 use crate::VolumeResult;
-use crate::error::{ContentUnavailable, VolumeError};
+use crate::error::{ContentFetchError, VolumeError};
 use crate::history::paths::{manifest_heads, pair_directories};
 use crate::history::store::VolumeStore;
 use crate::history::view::View;
@@ -88,13 +88,13 @@ pub trait ContentFetcher: Send + Sync {
     /// Blocks until `range` of the file with manifest `head` is in the chunk store.
     ///
     /// # Errors
-    /// Fails if the content does not arrive, and nothing has for `silence_max`.
+    /// Fails if the content does not arrive, and nothing has for `silence_max`, or if the disk has no room for it.
     fn fetch(
         &self,
         head: Oid,
         range: Range<u64>,
         silence_max: Duration,
-    ) -> Result<(), ContentUnavailable>;
+    ) -> Result<(), ContentFetchError>;
 
     /// Says that chunks which the fetcher has stored may be gone. Applies to each later [`Self::fetch`].
     fn note_removal(&self) {}
@@ -175,7 +175,7 @@ pub struct LargeFiles {
     /// Set when packs may duplicate the chunks of a new container.
     has_duplicates: AtomicBool,
     /// Time and cause of recent fetch failures, by manifest head and offset.
-    failed: Mutex<LruCache<(Oid, u64), (Instant, ContentUnavailable)>>,
+    failed: Mutex<LruCache<(Oid, u64), (Instant, ContentFetchError)>>,
     /// The view at the last call of `take_large_file_changes`.
     reported_view: Mutex<Option<View>>,
     /// The manifest heads that had expired in a view.

@@ -89,6 +89,9 @@ impl FuseAdapter {
         if is_local_inode(ino) || self.fs.is_local(ino) && self.shared.backings.is_used_by(ino) {
             return self.open_local(ino, flags, reply);
         }
+        if let Err(e) = self.fs.require_unmixed(ino) {
+            return reply.error(fail("open", ino, &e));
+        }
         if self.fs.is_ordered(ino) {
             let access = OpenAccess {
                 write: writes(flags),

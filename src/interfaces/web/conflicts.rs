@@ -200,7 +200,7 @@ async fn card(
     if let Some(repository) = &conflict.repository {
         return Ok(html! { section.card.flush { (title) div.remark {
             p { "Several nodes worked in this repository at the same time. To settle that, run this at the top of the folder:" }
-            p { code { (repository.command_line(Path::new(""))) } }
+            p { code { (repository.command_line(Path::new(""), &conflict.path)) } }
         } } });
     }
     if is_of_refs(conflict) {

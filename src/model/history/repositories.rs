@@ -25,9 +25,15 @@ pub struct RepositoryCommands {
 }
 
 impl RepositoryCommands {
-    /// Returns one line for a shell. `top` is a folder that shows the volume, or empty.
+    /// Returns one line for a shell. `top` is a folder that shows the volume, or empty. `git_dir` is the path of the conflict.
     #[must_use]
-    pub fn command_line(&self, top: &Path) -> String {
+    pub fn command_line(&self, top: &Path, git_dir: &VolumePath) -> String {
+        // With `safe.bareRepository=explicit`, git does not look for a repository that has no working tree.
+        let option = if self.directory == *git_dir {
+            "--git-dir"
+        } else {
+            "-C"
+        };
         let inner = Path::new(OsStr::from_bytes(self.directory.as_bytes()));
         let directory = quote_for_shell(&Path::new(".").join(top).join(inner));
         let quote = |word: &String| {
@@ -42,7 +48,7 @@ impl RepositoryCommands {
         };
         let lines = self.commands.iter().map(|words| {
             let words = Vec::from_iter(words.iter().map(quote));
-            format!("git -C {directory} {}", words.join(" "))
+            format!("git {option} {directory} {}", words.join(" "))
         });
         Vec::from_iter(lines).join(" && ")
     }

@@ -4,6 +4,7 @@
 //! again, and ignores what the tasks of its predecessor report about their files.
 
 mod loading;
+mod room_shortage;
 mod small_files;
 mod stall;
 mod tick;
@@ -27,8 +28,8 @@ use super::{
     TransferMessage, download,
 };
 use crate::transfer::scheduler::{
-    ChunkScheduler, ChunkTask, DownloadId, DownloadPace, FILES_MAX, READERS_MAX, ReaderId,
-    SchedulerInput, SchedulerOutput, StallReason,
+    ChunkFailure, ChunkScheduler, ChunkTask, DownloadId, DownloadPace, FILES_MAX, READERS_MAX,
+    ReaderId, SchedulerInput, SchedulerOutput, StallReason,
 };
 
 const TICK: Duration = Duration::from_millis(50);
@@ -107,6 +108,7 @@ struct TransferCoordinator<'a> {
     /// When `connected` is read again.
     peers_due: Instant,
     stall: stall::StallClock,
+    shortage: room_shortage::RoomShortage,
     /// The length of the latest file that was loaded for a background download.
     recent_len: u64,
     small_files: small_files::ArrivedFiles,
@@ -138,6 +140,7 @@ pub(super) async fn run(
         connected: BTreeSet::new(),
         peers_due: Instant::now(),
         stall: stall::StallClock::default(),
+        shortage: room_shortage::RoomShortage::default(),
         recent_len: u64::MAX,
         small_files: small_files::ArrivedFiles::default(),
     };
@@ -244,8 +247,12 @@ impl TransferCoordinator<'_> {
                 self.tasks.remove(&task);
                 if outcome.is_ok() {
                     self.stall.note_progress();
+                    self.shortage.end();
                 }
                 self.dispatch(SchedulerInput::Ended(task, outcome));
+                if outcome == Err(ChunkFailure::NoRoom) && self.shortage.note_refusal(self.now()) {
+                    self.refuse_for_room(task.file);
+                }
             }
             TransferMessage::ChunkAlreadyLocal(task @ ChunkTask { file, chunk, .. }) => {
                 self.tasks.remove(&task);
@@ -477,6 +484,16 @@ impl TransferCoordinator<'_> {
         }
     }
 
+    /// Fails the reads of a file, instead of letting them wait for content that the disk cannot take.
+    fn refuse_for_room(&mut self, file: DownloadId) {
+        for read in self.take_reads(|read| read.file == file) {
+            for reader in &read.readers {
+                self.dispatch(SchedulerInput::CancelReader(*reader));
+            }
+            let _reader_may_be_gone = read.fetch.reply.try_send(Err(TransferError::NoRoom));
+        }
+    }
+
     fn on_reader_ready(&mut self, reader: ReaderId) {
         if let Some(number) = self.readers.remove(&reader)
             && let Entries::Occupied(mut read) = self.waiting.entry(number)
@@ -569,7 +586,9 @@ impl TransferCoordinator<'_> {
 }
 
 fn refuse(fetch: &RangeRequest, why: &str) {
-    let _reader_may_be_gone = fetch.reply.try_send(Err(TransferError(why.to_owned())));
+    let _reader_may_be_gone = fetch
+        .reply
+        .try_send(Err(TransferError::Unavailable(why.to_owned())));
 }
 
 fn describe_stall(why: StallReason) -> &'static str {

@@ -267,7 +267,7 @@ async fn store_received(
         };
         let received = u32::try_from(received).unwrap_or(u32::MAX);
         let done = store(&shared, &chunks, &of, &bytes);
-        if done != Err(ChunkFailure::Disk) {
+        if !matches!(done, Err(ChunkFailure::Disk | ChunkFailure::NoRoom)) {
             chunks.partial.remove(&of.chunk.id);
         }
         match done {
@@ -314,8 +314,12 @@ fn store(
         RequestClass::Urgent | RequestClass::Ahead => RoomUse::Read,
         RequestClass::Background => RoomUse::Download,
     };
+    let lack_of_room = match of.class {
+        RequestClass::Urgent => ChunkFailure::NoRoom,
+        RequestClass::Ahead | RequestClass::Background => ChunkFailure::Disk,
+    };
     if !shared.storage.claim_room(purpose, chunk.len.into()) {
-        return Err(ChunkFailure::Disk);
+        return Err(lack_of_room);
     }
     let discarded = read_lock(&shared.discarded);
     if discarded.contains(&entry.name) {
@@ -351,7 +355,11 @@ fn store(
         ChunkError::Mismatch(_) => ChunkFailure::Corrupt,
         e => {
             tracing::warn!(%volume, error = %e, "cannot store a downloaded chunk");
-            ChunkFailure::Disk
+            if matches!(e, ChunkError::Full) {
+                lack_of_room
+            } else {
+                ChunkFailure::Disk
+            }
         }
     })
 }

@@ -83,6 +83,8 @@ pub(crate) enum ChunkFailure {
     Interrupted,
     /// Writing the chunk to the local disk failed.
     Disk,
+    /// The local disk has no room for a chunk on which a reader is blocked.
+    NoRoom,
 }
 
 /// A chunk of a file, and the peer that is asked for it.
@@ -536,7 +538,7 @@ impl ChunkScheduler {
             // Do not blame the peer for a request cancelled locally.
             ChunkFailure::Interrupted if was_asked => p.on_failure(now),
             ChunkFailure::Interrupted => {}
-            ChunkFailure::Disk => f.disk_failed(now),
+            ChunkFailure::Disk | ChunkFailure::NoRoom => f.disk_failed(now),
             ChunkFailure::Corrupt => {
                 p.on_corrupt(now);
                 self.cancel_peer_requests(peer, out);

@@ -4,15 +4,17 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use cellfs_base::config::KeepPolicy;
-use cellfs_base::id::NodeId;
+use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::kernel::FuseFeatures;
 use cellfs_base::path::quote_for_shell;
 use cellfs_base::readable::format_count;
 use cellfs_network::peers;
 use cellfs_network::peers::{MemberState, PeerPath};
+use cellfs_network::transfer::DownloadStatus;
 use cellfs_volume::Volume;
 use cellfs_volume::committing::capture::describe_busy_files;
 use cellfs_volume::committing::holds::HeldPath;
+use cellfs_volume::history::paths::ViewPathResolver;
 use cellfs_volume::recovery::surviving_writers::describe_files_aside;
 
 use super::HealthService;
@@ -70,6 +72,18 @@ fn describe_holds(volume: &Volume) -> Vec<String> {
         ));
     }
     lines
+}
+
+/// Returns the path of a file that has a version of large content now.
+fn find_path_of_content(volume: &Volume, head: Oid) -> Option<String> {
+    let found = volume
+        .large_files()
+        .with_file_list(|files| files.heads().find(|(_, own)| *own == head));
+    let (id, _) = found.ok()??;
+    let path = ViewPathResolver::new(volume, &volume.view())
+        .path(id)
+        .ok()??;
+    Some(String::from_utf8_lossy(&path).into_owned())
 }
 
 /// Names the directories that keep this node from finishing the volume's purges.
@@ -423,8 +437,24 @@ impl HealthService {
             rate: s.rate,
             seconds_left: s.seconds_left(),
             from: s.from.iter().map(source).collect(),
-            stuck: s.stuck,
+            stuck: self.name_stuck_files(&s),
         })
+    }
+
+    /// Returns the reasons for stalled downloads, with the path of each current file in place of its hash.
+    fn name_stuck_files(&self, status: &DownloadStatus) -> Vec<String> {
+        let mut lines = status.stuck.clone();
+        for download in &status.downloads {
+            let start = format!("volume {}, incomplete large file ", download.volume);
+            let by_hash = format!("{start}{}", download.head.to_hex_with_len(10));
+            if let Some(line) = lines.iter_mut().find(|line| line.starts_with(&by_hash))
+                && let Some(volume) = self.volumes.get(&download.volume)
+                && let Some(path) = find_path_of_content(&volume, download.head)
+            {
+                line.replace_range(start.len()..by_hash.len(), &path);
+            }
+        }
+        lines
     }
 
     /// Names the volumes in which a read-only member has commits that no other member accepts from it.

@@ -110,10 +110,10 @@ fn describe_work(status: &NodeStatus, traffic: &TrafficReport) -> Option<String>
             .as_ref()
             .and_then(|transfer| transfer.stuck.first());
         return Some(match stuck.filter(|_| backlog.rate == 0) {
-            // The text begins with the ids of the volume and the file.
+            // The text begins with the volume and the file.
             Some(why) => format!(
                 "Waiting for {amount}: {}",
-                why.split_once(": ").map_or(&**why, |parts| parts.1)
+                why.rsplit_once(": ").map_or(&**why, |parts| parts.1)
             ),
             None => format!("Receiving {amount}{end}"),
         });

@@ -207,6 +207,9 @@ pub struct SettledStore {
     pub changed: bool,
     /// The path below `.cellfs/at` that shows the store as it was.
     pub previous: VolumePath,
+    /// What the store's program needs now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advice: Option<String>,
 }
 
 /// What a restore would remove.

@@ -334,6 +334,7 @@ fn commit_choice(
         let details = history.describe_store(&now, &current)?.store;
         let revision = history.version_of(&history.current_snapshot(&now))?;
         let settled = SettledStore {
+            advice: place.format.advice_after_settling().map(str::to_owned),
             changed: details.is_some_and(|details| details.changed),
             previous: revision
                 .map(|revision| path_in_revision(&revision, path.as_bytes()))

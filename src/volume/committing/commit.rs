@@ -23,6 +23,7 @@ use cellfs_model::merge::repository::is_refresh_of_index;
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
 use cellfs_model::record::model::{FileKind, Record};
+use cellfs_model::record::partial_versions::mark_continued_writes;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordStore, conflict};
 use cellfs_storage::chunk::ChunkedFile;
@@ -91,6 +92,8 @@ pub(crate) struct CommitBatch {
     pub(crate) held: BTreeSet<FileId>,
     pub(crate) changes: Vec<RecordChange>,
     pub(crate) written: Vec<WrittenFile>,
+    /// The written files whose previous versions are parts of the same write, each with the first such commit.
+    pub(crate) continued: Vec<(InodeNumber, Dot)>,
     /// The chunks of prehashed files that must enter the store first.
     pub(crate) spools: Vec<Arc<ChunkSpool>>,
     /// The databases that only readers have changed.
@@ -412,6 +415,9 @@ pub(crate) fn write_batch(
     idle_files.extend(find_late_refreshes(sight, batch, &blobs)?);
     idle_files.extend(&batch.idle_databases);
     prepared.keep_commit = idle::mark_idle(&stage, prepared.keep_commit, batch.stamp, &idle_files)?;
+    let continued = list_continued_writes(batch, &blobs);
+    prepared.keep_commit =
+        mark_continued_writes(&stage, prepared.keep_commit, batch.stamp, &continued)?;
     // A conflict before or after the commit can change names outside the batch.
     let mut contested = false;
     let born: BTreeSet<FileId> = changes
@@ -444,6 +450,19 @@ pub(crate) fn write_batch(
         blobs,
         changes,
     })
+}
+
+/// Lists the continued writes that other nodes must know of. Only a large file can lack its content there, and so show
+/// an earlier version.
+fn list_continued_writes(batch: &CommitBatch, blobs: &CommittedBlobs) -> Vec<(FileId, Dot)> {
+    let mut writes = Vec::new();
+    for (ino, first) in &batch.continued {
+        if matches!(blobs.get(ino), Some((FileKind::Large, _))) {
+            let file = batch.written.iter().find(|file| file.ino == *ino);
+            writes.extend(file.map(|file| (file.committed_id(), *first)));
+        }
+    }
+    writes
 }
 
 /// Returns the unchanged saves that other nodes could not recognize: a save of merged text, and a save through a backup

@@ -42,6 +42,7 @@ use crate::inodes::hold_table::{FileFallback, HoldTable, ShownView};
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::late_commits::LateCommits;
+use crate::inodes::mixed_stores;
 use crate::inodes::mounts::MountRegistry;
 use crate::inodes::shared_table::SharedInodeTable;
 use crate::large::LargeFiles;
@@ -208,7 +209,7 @@ impl FolderHolds {
     ///
     /// # Errors
     /// Fails with `Stale` if the name shows the earlier version now. The kernel then looks the name up
-    /// again.
+    /// again. A disk without room for the content fails the open, and leaves the name as it is.
     pub fn confirm_source(&self, ino: InodeNumber) -> VolumeResult<()> {
         let Some(head) = self.replaceable_content(ino) else {
             return Ok(());
@@ -358,6 +359,7 @@ fn is_complete(owner: &FolderHolds, kind: FileKind, blob: &Oid) -> bool {
 impl VolumeWorker<'_> {
     /// Returns what the folders are to show when the view without holds becomes `target`.
     pub(crate) fn hold_back(&self, target: &View, cause: HoldCause<'_>) -> ShownView {
+        mixed_stores::prepare_view(self.volume, target);
         let before = self.volume.lock().shown_view();
         plan_shown_view(self.volume.holds(), &before, target, cause)
     }

@@ -21,7 +21,8 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::CrossesLocalBorder | VolumeError::CrossesOrderedBorder => libc::EXDEV,
         VolumeError::Lease(LeaseRefusal::Unavailable(_)) => libc::EROFS,
         VolumeError::Lease(LeaseRefusal::InUse(_) | LeaseRefusal::FileLocked)
-        | VolumeError::BreaksOrder(_) => libc::EBUSY,
+        | VolumeError::BreaksOrder(_)
+        | VolumeError::MixedStore => libc::EBUSY,
         VolumeError::TooManyLocks => libc::ENOLCK,
         VolumeError::Deadlock => libc::EDEADLK,
         VolumeError::Limit(LimitRefusal::OverQuota(_)) => libc::EDQUOT,

@@ -18,6 +18,7 @@ use crate::committing::room;
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
+use crate::inodes::mixed_stores;
 use crate::inodes::overlay_file::OverlayFile;
 use crate::large::hashing::BRIEF_PAUSE;
 use crate::large::in_place::in_place_bytes_min;
@@ -62,6 +63,14 @@ pub struct OpenAccess {
 }
 
 impl VolumeFs {
+    /// Fails if a file is data of an unsettled store, which no program may open.
+    ///
+    /// # Errors
+    /// Fails with `MixedStore`.
+    pub fn require_unmixed(&self, ino: InodeNumber) -> FsResult<()> {
+        mixed_stores::require_unmixed(&self.volume, ino)
+    }
+
     /// Implements [`VolumeFs::open_with_access`] for the inode table.
     pub(super) fn table_open(
         &self,
@@ -469,6 +478,7 @@ impl VolumeFs {
             }
             if !has_writers {
                 table.note_last_writer(ino);
+                table.uncommitted.note_write_end(ino);
             }
             if last {
                 table.databases.note_last_close(ino);

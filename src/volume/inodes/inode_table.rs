@@ -106,6 +106,7 @@ pub struct InodeTable {
     pub view: View,
     pub(crate) holds: HoldTable,
     pub(crate) late_commits: LateCommits,
+    pub(super) mixed_stores: super::mixed_stores::MixedStoreCache,
     /// Inodes by number.
     pub inodes: InodeMap,
     /// The inode for a file id, while the inode is bound or can be rebound.
@@ -160,6 +161,7 @@ impl InodeTable {
             view,
             holds: HoldTable::default(),
             late_commits: LateCommits::default(),
+            mixed_stores: Default::default(),
             inodes: InodeMap::default(),
             by_id: HashMap::new(),
             uncommitted: UncommittedWrites::default(),

@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use cellfs_base::id::{FileId, LeaseId};
 use cellfs_base::name::EntryName;
+use cellfs_base::stamp::Dot;
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::TypedBlob;
 
@@ -88,6 +89,8 @@ pub(crate) struct UncommittedWrites {
     writers: HashMap<FileId, InodeNumber>,
     /// The inodes that programs can write without a request.
     passthrough: BTreeSet<InodeNumber>,
+    /// The inodes that a commit has taken before the end of their write, each with the first such commit.
+    unfinished: HashMap<InodeNumber, Dot>,
     commit: RunningCommit,
     /// The number of the last journal entry when the latest commit was planned.
     last_taken_entry: u64,
@@ -167,6 +170,28 @@ impl UncommittedWrites {
         self.update_dirty(ino, |dirty| dirty.was_closed = true);
     }
 
+    /// Records that the last writer of an inode is gone. Without further writes, the committed version is whole.
+    pub(crate) fn note_write_end(&mut self, ino: InodeNumber) {
+        if !self.is_dirty(ino) {
+            self.unfinished.remove(&ino);
+        }
+    }
+
+    /// Records that the commit `dot` takes the content of an inode, whose write may go on. Returns the first commit that
+    /// has taken a part of the same write, if there was one.
+    pub(crate) fn note_version(
+        &mut self,
+        ino: InodeNumber,
+        dot: Dot,
+        goes_on: bool,
+    ) -> Option<Dot> {
+        let first = self.unfinished.remove(&ino);
+        if goes_on {
+            self.unfinished.insert(ino, first.unwrap_or(dot));
+        }
+        first
+    }
+
     /// Records that a program relies on the content of an inode being on disk.
     pub(crate) fn note_sync(&mut self, ino: InodeNumber) {
         self.update_dirty(ino, |dirty| dirty.was_synced = true);
@@ -179,6 +204,7 @@ impl UncommittedWrites {
 
     /// Records that an inode has lost its last name, so no commit needs its content.
     pub(crate) fn discard_content(&mut self, ino: InodeNumber) {
+        self.unfinished.remove(&ino);
         self.dirty.remove(&ino);
     }
 
@@ -186,6 +212,7 @@ impl UncommittedWrites {
     pub(crate) fn discard_inode(&mut self, ino: InodeNumber) {
         self.dirty.remove(&ino);
         self.touched.remove(&ino);
+        self.unfinished.remove(&ino);
         self.passthrough.remove(&ino);
         self.writers.retain(|_, writer| *writer != ino);
     }

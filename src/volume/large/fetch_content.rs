@@ -33,7 +33,7 @@ impl LargeFiles {
     /// Fetches a byte range of a large file. May block on the network.
     ///
     /// # Errors
-    /// Fails with [`VolumeError::FetchFailed`] if the range does not arrive.
+    /// Fails with [`VolumeError::FetchFailed`] if the range does not arrive, or because the disk is full.
     pub fn fetch_range(&self, head: &Oid, range: Range<u64>) -> VolumeResult<()> {
         self.fetch_range_within(head, range, timeouts::READ)
     }

@@ -38,7 +38,7 @@ pub(super) fn render(
     let action = place.link("resolve").with("seen", seen_text(conflict));
     html! {
         div.remark {
-            p { "Several nodes have changed this " (store.noun()) " at the same time. Do not use it until it is settled." }
+            p { "Several nodes have changed this " (store.noun()) " at the same time. Programs cannot open it until it is settled." }
             @if store.changed { p { "It has changed since the sides met. Those changes are in no side." } }
             @if is_owner {
                 p { "If this happens again, let the nodes take turns with " code { "cellfs order" } "." }

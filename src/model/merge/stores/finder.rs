@@ -319,6 +319,9 @@ impl<'a> StoreFinder<'a> {
             DirectoryMarker::Entry(path) => {
                 Ok(!self.entries_at(&dir.dirs, path.as_bytes())?.is_empty())
             }
+            DirectoryMarker::Contested(path) => {
+                Ok(self.entries_at(&dir.dirs, path.as_bytes())?.len() > 1)
+            }
             DirectoryMarker::Starting(path, start) => {
                 let entries = self.entries_at(&dir.dirs, path.as_bytes())?;
                 // With the attribute `large=0`, the name has to do.

@@ -11,6 +11,8 @@ pub(super) enum DirectoryMarker {
     Named(&'static str),
     /// The directory has an entry at this path.
     Entry(&'static str),
+    /// The file at this path has conflict copies.
+    Contested(&'static str),
     /// The file at this path begins with these bytes.
     Starting(&'static str, &'static [u8]),
     /// A file whose name matches the pattern begins with these bytes.
@@ -99,7 +101,7 @@ pub(super) static RENAMED_SQLITE: StoreFormat = StoreFormat {
 const NUMBERED_LOG: &str = "[0-9][0-9][0-9][0-9][0-9]*[0-9].log";
 
 /// The formats that need no attribute. The first row that fits a file wins.
-pub(super) static FORMATS: [StoreFormat; 11] = [
+pub(super) static FORMATS: [StoreFormat; 12] = [
     StoreFormat {
         id: "leveldb",
         noun: "LevelDB or RocksDB database",
@@ -278,6 +280,17 @@ pub(super) static FORMATS: [StoreFormat; 11] = [
             uncounted: &["**/*.lock", "**/FETCH_HEAD", "gc.pid", "gc.log"],
         },
     },
+    // The files of a vault are independent, and merge well. Only a directory that two nodes have created has names
+    // that are encrypted in two ways.
+    StoreFormat {
+        id: "gocryptfs",
+        noun: "directory of a gocryptfs vault",
+        shape: StoreShape::Directory {
+            markers: &[DirectoryMarker::Contested("gocryptfs.diriv")],
+            members: &["*"],
+            uncounted: &[],
+        },
+    },
     StoreFormat {
         id: "duckdb",
         noun: "DuckDB database",
@@ -360,6 +373,17 @@ impl StoreFormat {
     pub fn is_session_lock(&self, key: &[u8]) -> bool {
         let mut locks = SESSION_LOCKS.iter();
         locks.any(|(id, pattern)| *id == self.id && matches(pattern, key))
+    }
+
+    /// Returns what a person has to do outside the store after settling it.
+    #[must_use]
+    pub fn advice_after_settling(&self) -> Option<&'static str> {
+        (self.id == "borg").then_some(
+            "borg refuses a repository that is older than its cache. On each machine whose side you have not taken, \
+             remove the directories that have the repository's id as their name from ~/.cache/borg and \
+             ~/.config/borg/security. If the repository is encrypted, make a new one for further backups, because the \
+             sides may have encrypted different data with the same counters",
+        )
     }
 
     /// Returns whether a symbolic link among the data stands for data of the store that lies elsewhere.

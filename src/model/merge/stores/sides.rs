@@ -8,10 +8,14 @@ use super::formats::StoreFormat;
 use super::note::{StoreIdentity, StoreSide};
 use crate::merge::intent::IntentContext;
 use crate::merge::view::dot_of;
+use crate::record::ancestry::{Ancestry, AncestryOrder};
 use crate::record::commit::{self, RecordCommit, has_seen};
 use crate::record::draft::DotResolver;
 use crate::record::model::FileKind;
 use crate::record::{RecordResult, RecordStore, git_commit};
+
+/// Ends the search for the name of a node that has written no file lately. The list of members then supplies the name.
+const NAME_SEARCH_COMMITS_MAX: usize = 64;
 
 /// A state of a store that may be a side.
 #[derive(Clone, Debug)]
@@ -151,12 +155,25 @@ impl SideCandidate {
 
         side.node = author.head.node;
         side.changed = author.head.stamp;
-        let content = author.head.content;
-        let content = content.and_then(|id| git_commit::read(src.objs, &id).ok());
-        let own = content.filter(|content| dot_of(content) == Some(side.changed.dot()));
-        side.name = own.map(|content| content.author_name()).unwrap_or_default();
+        side.name = find_author_name(src, &author)?.unwrap_or_default();
         Ok(side)
     }
+}
+
+/// Returns the name of a commit's node. Only content commits have names, and a commit that leaves the git tree as it
+/// is, such as the removal of an empty directory, has no content commit of its own.
+fn find_author_name(src: RecordStore<'_>, author: &RecordCommit) -> RecordResult<Option<String>> {
+    let history = Ancestry::new(src.objs, vec![author.id], AncestryOrder::BreadthFirst);
+    for record in history.take(NAME_SEARCH_COMMITS_MAX) {
+        let head = record?.head;
+        let content = head.content.filter(|_| head.node == author.head.node);
+        let content = content.and_then(|id| git_commit::read(src.objs, &id).ok());
+        let is_own = |dot: Dot| dot.branch == head.stamp.branch;
+        if let Some(own) = content.filter(|content| dot_of(content).is_some_and(is_own)) {
+            return Ok(Some(own.author_name()));
+        }
+    }
+    Ok(None)
 }
 
 /// Leaves out each candidate that a different one has gone on from, and all but one of those that are equal.

@@ -27,16 +27,16 @@ impl VolumeService {
         let mut warnings = Vec::new();
         for store in stores.iter().take(NAMED_MAX) {
             warnings.push(format!(
-                "volume {name}: several nodes have changed the {} /{} at the same time, so do not use it until it is \
-                 settled; see: cellfs conflicts --volume {name}. If this happens again, cellfs order makes the nodes \
-                 take turns, unless the program maps its files into memory",
+                "volume {name}: several nodes have changed the {} /{} at the same time, so programs cannot open it \
+                 (\"Device or resource busy\") until you choose one state; see: cellfs conflicts --volume {name}. If this \
+                 happens again, cellfs order makes the nodes take turns, unless the program maps its files into memory",
                 store.identity.widest_format().noun,
                 store.identity.path()
             ));
         }
         if stores.len() > NAMED_MAX {
             warnings.push(format!(
-                "volume {name}: do not use the {} further stores that cellfs conflicts lists either",
+                "volume {name}: programs cannot open the {} further stores that cellfs conflicts lists either",
                 stores.len() - NAMED_MAX
             ));
         }

@@ -29,11 +29,11 @@ use cellfs_base::disk_reserve::RoomUse;
 use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::sync::lock;
 use cellfs_base::{interrupt, timeouts};
-use cellfs_network::transfer::{TransferService, TransferStorage};
+use cellfs_network::transfer::{TransferError, TransferService, TransferStorage};
 use cellfs_storage::chunk::store::ChunkStore;
 use cellfs_storage::chunk::{PACKED_BYTES_MAX, Sha256};
 use cellfs_storage::git::objects::ObjectStore;
-use cellfs_volume::error::ContentUnavailable;
+use cellfs_volume::error::{ContentFetchError, ContentUnavailable};
 use cellfs_volume::large::ContentFetcher;
 use cellfs_volume::{Volume, VolumeResult};
 use tokio::sync::Notify;
@@ -146,7 +146,7 @@ impl ContentFetcher for PeerContentFetcher {
         head: Oid,
         range: Range<u64>,
         silence_max: Duration,
-    ) -> Result<(), ContentUnavailable> {
+    ) -> Result<(), ContentFetchError> {
         // A read can arrive before the background scan has seen the file. Scan first, so the
         // transfer can use the previous version as a delta base.
         if let Some(keep) = self.keep.upgrade()
@@ -159,7 +159,12 @@ impl ContentFetcher for PeerContentFetcher {
         let download = |silence_max| {
             self.transfers
                 .download_range(&self.volume, head, range.clone(), silence_max)
-                .map_err(|e| ContentUnavailable(e.0))
+                .map_err(|error| match error {
+                    TransferError::Unavailable(why) => {
+                        ContentFetchError::Unavailable(ContentUnavailable(why))
+                    }
+                    TransferError::NoRoom => ContentFetchError::NoRoom,
+                })
         };
         let time_alone = || {
             let keep = self.keep.upgrade()?;

@@ -52,6 +52,7 @@ pub(crate) fn take_batch(
         held: plan.held.clone(),
         changes: table.uncommitted.take_changes(&plan.held, upto),
         written: Vec::new(),
+        continued: Vec::new(),
         spools: Vec::new(),
         idle_databases: databases.idle,
         detached: false,
@@ -65,6 +66,7 @@ pub(crate) fn take_batch(
     };
     for content in &plan.contents {
         take_content(volume, table, sight, *content, &mut batch);
+        note_continued_write(table, content.ino, &mut batch);
     }
     for ino in &plan.empty_files {
         take_as_empty(table, *ino, &mut batch);
@@ -156,6 +158,20 @@ fn take_content(
             CapturedState::Bytes(bytes) => w.data = InodeContent::Memory(bytes),
         }
     }
+}
+
+/// Tells the batch if the content that it has just taken continues a write of which a part is committed.
+fn note_continued_write(table: &mut InodeTable, ino: InodeNumber, batch: &mut CommitBatch) {
+    // A commit takes a SQLite database between two transactions, so each version is whole.
+    let is_database = table.databases.open.contains_key(&ino);
+    let Some(inode) = table.inodes.get(&ino).filter(|_| !is_database) else {
+        return;
+    };
+    let goes_on = inode.writers > 0 || table.is_dirty(ino);
+    let first = table
+        .uncommitted
+        .note_version(ino, batch.stamp.dot(), goes_on);
+    batch.continued.extend(first.map(|first| (ino, first)));
 }
 
 fn find_write_base(inode: &VolumeInode) -> WriteBase {

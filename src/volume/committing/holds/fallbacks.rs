@@ -1,6 +1,7 @@
 //! Remembers the versions that a large file had, and offers the last complete one in place of a
 //! current version that no connected node has.
 //!
+//! A version that was committed in the middle of a write is not complete.
 //! A fallback replaces only the content and the modification time, so renames and changes of
 //! attributes go on. It ends with the arrival of the content, and with a local write or deletion.
 //! Threads: the volume's, except for [`review`].
@@ -17,6 +18,7 @@ use cellfs_model::merge::forms::differ_only_in_form;
 use cellfs_model::merge::stores::finder::StoreFinder;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{DerivedParts, FileKind, FileVersion, LwwRegister, Record};
+use cellfs_model::record::partial_versions::PartialVersions;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::FolderHolds;
@@ -48,6 +50,10 @@ impl VacatedNames {
             self.0.truncate(VACATED_NAMES_MAX - 1);
             self.0.push_front(old.clone());
         }
+    }
+
+    pub(super) fn forget_partial(&mut self, partial: &PartialVersions) {
+        self.0.retain(|old| !is_partial(partial, old));
     }
 
     /// Returns the last file that has left the name which `new` has.
@@ -93,6 +99,7 @@ pub(super) fn follow_record(
     holds: &mut HoldTable,
     id: FileId,
     [old, new]: [Option<&Record>; 2],
+    partial: &PartialVersions,
 ) -> VolumeResult<()> {
     let mut fallback = None;
     if let Some(new) = new.filter(|new| new.is_visible())
@@ -105,7 +112,9 @@ pub(super) fn follow_record(
             Some(replaced) => before.holds.fallbacks.get(&replaced.id),
             None => holds.fallbacks.get(&id),
         };
-        fallback = extend(owner, known, replaced.as_ref().or(old), awaited);
+        let predecessor = replaced.as_ref().or(old);
+        let predecessor = predecessor.filter(|record| !is_partial(partial, record));
+        fallback = extend(owner, known, predecessor, awaited);
         if fallback.is_none() {
             let earlier = lock(&owner.vacated).find(new);
             let earlier = earlier.filter(|earlier| !is_purged(owner, earlier));
@@ -120,6 +129,11 @@ pub(super) fn follow_record(
         };
     }
     Ok(())
+}
+
+fn is_partial(partial: &PartialVersions, record: &Record) -> bool {
+    let version = record.visible_versions().first();
+    version.is_some_and(|version| partial.contains(record.id, version.stamp.dot()))
 }
 
 fn is_purged(owner: &FolderHolds, record: &Record) -> bool {

@@ -15,6 +15,7 @@ use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::change::{self, RecordChange};
 use cellfs_model::record::commit::has_seen;
 use cellfs_model::record::model::{FileKind, FileVersion, Record};
+use cellfs_model::record::partial_versions::PartialVersions;
 use cellfs_model::record::removal::{CutPoint, HistoryRemovals};
 use cellfs_model::record::substitute::substitute_records;
 use cellfs_storage::git::objects::{LayeredStore, MemoryStore};
@@ -75,6 +76,8 @@ struct ViewChanges {
     /// The large files and hard links, whose content may be absent.
     may_lack_content: Vec<FileId>,
     has_sidecar: bool,
+    /// The versions before the step that are only a part of a write.
+    partial: PartialVersions,
 }
 
 fn find_changes(
@@ -83,11 +86,13 @@ fn find_changes(
     target: &View,
 ) -> VolumeResult<ViewChanges> {
     let mut changes = ViewChanges::default();
+    let mut may_fall_back = false;
     let visit = |id, old: Option<&Record>, new: Option<&Record>| {
+        let kind = new.and_then(Record::kind);
         if let Some(old) = old {
             lock(&owner.vacated).note(old, new);
+            may_fall_back |= [old.kind(), kind].contains(&Some(FileKind::Large));
         }
-        let kind = new.and_then(Record::kind);
         if kind == Some(FileKind::Large) || before.holds.fallbacks.contains_key(&id) {
             changes.files.push((id, old.cloned(), new.cloned()));
         }
@@ -100,6 +105,12 @@ fn find_changes(
     };
     let previous = Some(before.unheld());
     owner.store.visit_changed_records(previous, target, visit)?;
+
+    if may_fall_back {
+        let seen = before.unheld().seen();
+        changes.partial = PartialVersions::read_beyond(&*target.stage, target.head_ids(), &seen);
+        lock(&owner.vacated).forget_partial(&changes.partial);
+    }
     Ok(changes)
 }
 
@@ -125,7 +136,7 @@ pub(super) fn try_plan(
     }
     for (id, old, new) in &changes.files {
         let records = [old.as_ref(), new.as_ref()];
-        fallbacks::follow_record(owner, before, &mut holds, *id, records)?;
+        fallbacks::follow_record(owner, before, &mut holds, *id, records, &changes.partial)?;
     }
     let purges = NewPurges::between(owner, Some(before.unheld()), target)?;
     fallbacks::drop_purged(&mut holds, &purges);

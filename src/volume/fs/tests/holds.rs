@@ -12,7 +12,8 @@ use testkit::{SeededRng, noise, read_seed};
 use super::*;
 use crate::committing::holds::{ContentOutlook, ShownMeanwhile};
 use crate::committing::worker::VolumeWorker;
-use crate::error::VolumeError;
+use crate::error::{ContentFetchError, VolumeError};
+use crate::large::ContentFetcher;
 use crate::large::evict::KnownFilesFn;
 use crate::removal::PurgeSelection;
 
@@ -270,6 +271,76 @@ fn open_of_a_version_without_a_source_leads_to_the_earlier_one() {
         matches!(confirmed, Err(VolumeError::Stale)),
         "{confirmed:?}"
     );
+    assert_eq!(pair.shows("talk"), with(&large(1)));
+}
+
+#[test]
+fn open_without_room_for_the_content_fails_and_offers_nothing() {
+    struct FullDiskFetcher;
+    impl ContentFetcher for FullDiskFetcher {
+        fn fetch(
+            &self,
+            _: Oid,
+            _: std::ops::Range<u64>,
+            _: std::time::Duration,
+        ) -> Result<(), ContentFetchError> {
+            Err(ContentFetchError::NoRoom)
+        }
+    }
+
+    let pair = half_arrived_talk();
+    pair.laptop
+        .large_files()
+        .set_fetcher(Arc::new(FullDiskFetcher));
+    let ino = walk(&fs(&pair.laptop), "talk");
+    let refusal = pair.laptop.holds().confirm_source(ino).unwrap_err();
+    assert_eq!(crate::fs::errno(&refusal), libc::ENOSPC);
+    assert_eq!(pair.laptop.holds().held_paths().unwrap(), []);
+}
+
+#[test]
+fn version_from_the_middle_of_a_write_is_not_offered() {
+    // The first part is a small or a large file. The write goes on at its end, or in its place.
+    for (first_len, offset) in [(500, 500), (3000, 3000), (3000, 0)] {
+        let pair = DesktopAndLaptop::sharing(&[]);
+        let desktop = fs(&pair.desktop);
+        let ino = desktop.create(ROOT_INO, b"film", 0o644, ME).unwrap().ino;
+        desktop.write(ino, 0, &noise(1, first_len)).unwrap();
+        pair.send_commits();
+        pair.send_all_content();
+
+        // The laptop never shows this version.
+        desktop.write(ino, 0, b"header").unwrap();
+        pair.desktop.flush_all().unwrap();
+        desktop.write(ino, offset, &large(2)).unwrap();
+        desktop.release(ino, true);
+        pair.send_commits();
+        pair.cut_link();
+        assert_eq!(
+            pair.shows("film"),
+            FoundFile::Unreadable,
+            "{first_len}, {offset}"
+        );
+    }
+}
+
+#[test]
+fn version_whose_writer_only_closes_the_file_after_the_commit_is_offered() {
+    let pair = DesktopAndLaptop::sharing(&[]);
+    let desktop = fs(&pair.desktop);
+    let ino = desktop.create(ROOT_INO, b"talk", 0o644, ME).unwrap().ino;
+    desktop.write(ino, 0, &large(1)).unwrap();
+    pair.send_commits();
+    pair.send_all_content();
+    desktop.release(ino, true);
+
+    desktop.open(ino, true, false).unwrap();
+    for seed in [2, 3] {
+        desktop.write(ino, 0, &large(seed)).unwrap();
+        pair.send_commits();
+    }
+    desktop.release(ino, true);
+    pair.cut_link();
     assert_eq!(pair.shows("talk"), with(&large(1)));
 }
 

@@ -9,7 +9,7 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use testkit::noise;
 
 use super::*;
-use crate::error::ContentUnavailable;
+use crate::error::ContentFetchError;
 use crate::error::VolumeError;
 use crate::inodes::inode::InodeContent;
 use crate::large::ContentFetcher;
@@ -96,7 +96,7 @@ struct InProcessFetcher {
 }
 
 impl ContentFetcher for InProcessFetcher {
-    fn fetch(&self, head: Oid, range: Range<u64>, _: Duration) -> Result<(), ContentUnavailable> {
+    fn fetch(&self, head: Oid, range: Range<u64>, _: Duration) -> Result<(), ContentFetchError> {
         let to = self.to.upgrade().unwrap();
         let n = copy_chunks(&self.from, &to, &head, &range);
         self.fetched.fetch_add(n, Ordering::Relaxed);

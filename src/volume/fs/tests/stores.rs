@@ -198,7 +198,7 @@ fn only_changes_of_one_stores_data_on_both_sides_make_an_entry() {
     let nested = [".gitattributes=v store", "v/db/CURRENT=MANIFEST-1"];
     let exempt = [".gitattributes=db -store", LEVELDB[0]];
     #[rustfmt::skip]
-    let cases: [(Steps<'_>, Steps<'_>, Steps<'_>, Steps<'_>); 31] = [
+    let cases: [(Steps<'_>, Steps<'_>, Steps<'_>, Steps<'_>); 33] = [
         (&LEVELDB, &["db/000003.log=a"], &["db/000004.ldb=b"], &["db: leveldb n1 n2"]),
         (&LEVELDB, &["db/CURRENT=MANIFEST-2"], &["db/CURRENT=MANIFEST-3"], &["db: leveldb n1 n2"]),
         (&LEVELDB, &["db/000003.log=same"], &["db/000003.log=same"], &[]),
@@ -225,6 +225,8 @@ fn only_changes_of_one_stores_data_on_both_sides_make_an_entry() {
         (&unknown, &["g/refs/heads/a=a"], &["g/refs/heads/b=b"], &["g: git n1 n2"]),
         (&known, &["g/description=a"], &["g/info/exclude=b"], &[]),
         (&["x="], &known, &sha256, &["g: git n1 n2"]),
+        (&["v/gocryptfs.diriv=top"], &["v/d/gocryptfs.diriv=a", "v/d/a="], &["v/d/gocryptfs.diriv=b", "v/d/b="], &["v/d: gocryptfs n1 n2"]),
+        (&["v/gocryptfs.diriv=top"], &["v/a=a", "v/c/gocryptfs.diriv=a"], &["v/b=b", "v/d/gocryptfs.diriv=b"], &[]),
         (&nested, &["v/db/000003.log=a"], &["v/db/000004.log=b"], &["v: declared-directory n1 n2"]),
         (&exempt, &["db/000003.log=a"], &["db/000004.log=b"], &[]),
         (&["v/.gitattributes=* store"], &["v/a=a"], &["v/sub/b=b"], &["v: declared-directory n1 n2"]),
@@ -260,6 +262,77 @@ fn only_changes_of_one_stores_data_on_both_sides_make_an_entry() {
             );
         }
     }
+}
+
+#[test]
+fn a_side_whose_last_commit_only_removes_a_directory_has_its_name() {
+    let cell = StoreTestCell::new(2, &LEVELDB);
+    let [a, b] = &cell.nodes[..] else { panic!() };
+    change(a, &["db/MANIFEST-1=a"]);
+    change(b, &["db/CURRENT", "db/MANIFEST-1", "db/LOG"]);
+    let content = b.volume().view().commit;
+    change(b, &["db"]);
+    assert_eq!(b.volume().view().commit, content);
+    cell.meet();
+    assert_eq!(cell.listed(), ["db: leveldb n1 n2"]);
+}
+
+fn is_refused(f: &VolumeFs, path: &str) -> bool {
+    f.require_unmixed(walk(f, path)).is_err()
+}
+
+#[test]
+fn only_the_data_of_an_unsettled_store_is_refused_wherever_the_store_moves() {
+    let others = [
+        "db/notes=",
+        "db/wal/000002.log=",
+        "other/CURRENT=MANIFEST-1",
+    ];
+    let cell = StoreTestCell::new(2, &[LEVELDB, others].concat());
+    let [a, b] = &cell.nodes[..] else { panic!() };
+    let check = |node: &VolumeFs, top: &str, is_mixed: bool| {
+        for data in ["CURRENT", "wal/000002.log"] {
+            assert_eq!(is_refused(node, &format!("{top}/{data}")), is_mixed);
+        }
+        for other in [
+            &format!("{top}/LOG"),
+            &format!("{top}/notes"),
+            "other/CURRENT",
+        ] {
+            assert!(!is_refused(node, other), "{other}");
+        }
+    };
+    change(a, &["db/000003.log=a"]);
+    change(b, &["db/000004.log=b"]);
+    check(a, "db", false);
+    cell.meet();
+    check(a, "db", true);
+
+    let [from, to] = ["db", "moved"].map(|name| RawFolderName::new(ROOT_INO, name.as_bytes()));
+    a.rename(from, to, RenameMode::Replace).unwrap();
+    check(a, "moved", true);
+    change(a, &[]);
+    cell.meet();
+    check(a, "moved", true);
+    check(b, "moved", true);
+
+    settle(b, None);
+    cell.meet();
+    check(a, "moved", false);
+    check(b, "moved", false);
+}
+
+#[test]
+fn an_unsettled_file_is_refused_with_its_log() {
+    let cell = StoreTestCell::new(2, &["d=base", "beside="]);
+    let [a, b] = &cell.nodes[..] else { panic!() };
+    change(a, &["d=a"]);
+    change(b, &["d.wal=b"]);
+    cell.meet();
+    let paths = ["d", "d.wal", "beside"];
+    assert_eq!(paths.map(|path| is_refused(a, path)), [true, true, false]);
+    take(a, "n2");
+    assert_eq!(paths.map(|path| is_refused(a, path)), [false; 3]);
 }
 
 /// Returns three nodes, of which the first two have changed the vault and have not met.

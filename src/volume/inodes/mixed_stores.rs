@@ -1,0 +1,170 @@
+//! Keeps programs from opening the data of an [unsettled store](cellfs_model::merge::stores), which mixes the files of
+//! several machines.
+//!
+//! The worker lists the stores of a view before the folders show that view, so an open usually only compares the heads.
+//! A store is known by ids, and therefore stays closed through a move that is not committed yet.
+//! Threads: any that may block, without the lock of the inode table.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+
+use cellfs_base::id::{FileId, Oid};
+use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_model::merge::stores::contents::StoreContents;
+use cellfs_model::merge::stores::finder::StorePlace;
+use cellfs_model::merge::stores::formats::{MemberPart, StoreFormat};
+use cellfs_model::merge::visible::EntryRole;
+
+use super::inode::InodeNumber;
+use super::inode_table::InodeTable;
+use crate::error::VolumeError;
+use crate::history::store::VolumeStore;
+use crate::history::view::{HeadInfo, View};
+use crate::{Volume, VolumeResult};
+
+/// The view that the folders show, and the next one.
+const KNOWN_VIEWS_MAX: usize = 2;
+
+/// The unsettled stores of one view.
+#[derive(Debug, Default)]
+struct MixedStoreIds {
+    directories: HashMap<FileId, &'static StoreFormat>,
+    /// The data of the stores that are a file with its logs.
+    files: HashSet<FileId>,
+}
+
+impl MixedStoreIds {
+    /// Returns `None` if the view has no unsettled store.
+    fn read(store: &VolumeStore, view: &View) -> VolumeResult<Option<Self>> {
+        let at = IntentContext {
+            src: store.source(view),
+            state: &view.state,
+        };
+        let mut found = None;
+        for unsettled in store.list_unsettled(view)? {
+            let ids: &mut Self = found.get_or_insert_default();
+            let format = unsettled.identity.widest_format();
+            let path = unsettled.identity.path();
+            if format.is_directory() {
+                let dirs = at.directory_ids(&path.names())?;
+                ids.directories
+                    .extend(dirs.into_iter().map(|dir| (dir, format)));
+            } else {
+                let contents = StoreContents::read(at, &StorePlace { format, path })?;
+                ids.files
+                    .extend(contents.data().map(|member| member.entry.id()));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns whether an inode is data of one of the stores. The kernel does not say by which of its names a file is opened.
+    fn contains(&self, table: &InodeTable, ino: InodeNumber) -> bool {
+        table.inodes.get(&ino).is_some_and(|inode| {
+            let mut places = inode.places();
+            inode.shown.role == EntryRole::Main && self.files.contains(&inode.id())
+                || places.any(|(dir, name)| self.has_name(table, dir, name))
+        })
+    }
+
+    fn has_name(&self, table: &InodeTable, dir: InodeNumber, name: &EntryName) -> bool {
+        table.with_ancestors(dir).enumerate().any(|(depth, top)| {
+            let mut ids = top.shown.dirs.iter();
+            let Some(&format) = ids.find_map(|id| self.directories.get(id)) else {
+                return false;
+            };
+            let between = table.with_ancestors(dir).take(depth);
+            let places = between.filter_map(|inner| inner.place.as_ref());
+            let mut names = Vec::from_iter(places.map(|(_, name)| name.clone()));
+            names.reverse();
+            let place = StorePlace {
+                format,
+                path: VolumePath::default(),
+            };
+            place.part_of(&VolumePath::from_names(&names).join(name)) == Some(MemberPart::Data)
+        })
+    }
+}
+
+/// The unsettled stores of the latest views.
+#[derive(Debug, Default)]
+pub(crate) struct MixedStoreCache {
+    /// The refs of a single head whose note lists no store. Most commits keep the refs.
+    settled_refs: Option<Oid>,
+    /// The latest first.
+    known: VecDeque<(Arc<Vec<HeadInfo>>, MixedStoreIds)>,
+}
+
+impl MixedStoreCache {
+    fn is_settled(&self, view: &View) -> bool {
+        matches!(&view.heads[..], [only] if self.settled_refs == Some(only.state.refs))
+    }
+
+    fn find(&self, view: &View) -> Option<&MixedStoreIds> {
+        let wanted = || view.heads.iter().map(|head| head.id);
+        let mut known = self.known.iter();
+        let found = known.find(|(heads, _)| heads.iter().map(|head| head.id).eq(wanted()));
+        found.map(|(_, ids)| ids)
+    }
+}
+
+/// Reads and remembers the stores of a view. `inspect` sees them under the lock of the table.
+fn learn_view<T>(
+    volume: &Volume,
+    view: &View,
+    inspect: impl FnOnce(&InodeTable, &MixedStoreIds) -> T,
+) -> T {
+    let read = || MixedStoreIds::read(&volume.store, view);
+    let outcome = volume.repo().read_across_prunes(read);
+    let is_settled = matches!(outcome, Ok(None));
+    // A refusal would have to cover every file. The status reports the error.
+    let ids = outcome.unwrap_or_else(|error| {
+        tracing::warn!(volume = %volume.name(), %error, "cannot list the unsettled stores");
+        None
+    });
+    let ids = ids.unwrap_or_default();
+
+    let mut table = volume.lock();
+    let answer = inspect(&table, &ids);
+    let cache = &mut table.mixed_stores;
+    match &view.heads[..] {
+        [only] if is_settled => cache.settled_refs = Some(only.state.refs),
+        _ => {
+            cache.known.truncate(KNOWN_VIEWS_MAX - 1);
+            cache.known.push_front((view.heads.clone(), ids));
+        }
+    }
+    answer
+}
+
+/// Lists the stores of the view that the folders are about to show.
+pub(crate) fn prepare_view(volume: &Volume, view: &View) {
+    let table = volume.lock();
+    let is_known = table.mixed_stores.is_settled(view) || table.mixed_stores.find(view).is_some();
+    drop(table);
+    if !is_known && volume.mounts.count() > 0 {
+        learn_view(volume, view, |_, _| ());
+    }
+}
+
+/// Fails if an inode is data of an unsettled store. Locks stay open, because a user may need them to end the program.
+pub(crate) fn require_unmixed(volume: &Volume, ino: InodeNumber) -> VolumeResult<()> {
+    let table = volume.lock();
+    let view = table.unheld_view();
+    if table.mixed_stores.is_settled(view) {
+        return Ok(());
+    }
+    let is_mixed = if let Some(ids) = table.mixed_stores.find(view) {
+        ids.contains(&table, ino)
+    } else {
+        let view = view.clone();
+        drop(table);
+        learn_view(volume, &view, |table, ids| ids.contains(table, ino))
+    };
+    if is_mixed {
+        return Err(VolumeError::MixedStore);
+    }
+    Ok(())
+}
