@@ -88,7 +88,7 @@ pub const CONTENT_DIR: u8 = 1;
 /// The log and the snapshot of a voter. Stored as the first byte of each file.
 pub const ORDERING: u8 = 1;
 /// The inode tables passed from a restarting node to the next process.
-pub const RESTART_STATE: u8 = 3;
+pub const RESTART_STATE: u8 = 4;
 
 /// A version of the rules that all nodes must apply alike: to merge concurrent versions of a file, and to
 /// export a commit. No result of a released version may ever change.

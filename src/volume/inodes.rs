@@ -29,6 +29,7 @@ pub(crate) mod names;
 pub(crate) mod ordering;
 pub mod overlay_file;
 mod overwritten_bytes;
+pub(crate) mod own_commits;
 pub(crate) mod peek;
 pub mod preview_table;
 pub mod save_names;

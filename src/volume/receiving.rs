@@ -7,3 +7,4 @@ pub(crate) mod open_databases;
 pub(crate) mod preview;
 pub(crate) mod reconcile;
 pub(crate) mod refresh;
+mod store_locks;

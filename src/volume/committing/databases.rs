@@ -49,6 +49,9 @@ pub(crate) struct DatabasePlan {
 
 impl InodeTable {
     pub(crate) fn note_database_lock(&mut self, ino: InodeNumber, lock: &FileLock) {
+        if let Some(database) = self.databases.open.get_mut(&ino) {
+            database.awaits_lock = false;
+        }
         let inode = self.inodes.get(&ino).filter(|inode| inode.lease.is_none());
         let Some((dir, name)) = inode.and_then(|inode| inode.place.clone()) else {
             return;
@@ -106,7 +109,7 @@ impl InodeTable {
             child.is_some_and(|child| child.since() > 0)
         };
         !self.locks.on(ino).is_empty()
-            || database.taken_at.is_some()
+            || database.awaits_lock || database.taken_at.is_some()
             || database.activity.has_work
             || database.progress.stage == CatchUpStage::DroppingPages
             || self

@@ -233,10 +233,11 @@ impl VolumeWorker<'_> {
             .map_or(Ok(()), |batch| self.commit_batch(batch))
     }
 
-    /// Lets transactions go on, and shows the remote versions of databases that are no longer in use.
+    /// Lets transactions go on, and shows the remote versions of databases and lock files that are no longer in use.
     fn release_databases(&self) -> VolumeResult<()> {
         let mut table = self.volume.lock();
-        if !table.release_databases() {
+        let has_closed_lock = table.release_store_locks();
+ if !table.release_databases() && !has_closed_lock {
             return Ok(());
         }
         let next = NextView::Shown(table.shown_view());

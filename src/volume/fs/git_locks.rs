@@ -100,7 +100,7 @@ impl VolumeFs {
         let inode = table.inode(ino)?;
         let is_file = inode.kind == FileKind::File;
         let dot = inode.shown.versions.first().map(|version| version.content);
-        let dot = dot.filter(|dot| *dot != PENDING_DOT && !table.counters.is_own(dot.branch));
+        let dot = dot.filter(|dot| *dot != PENDING_DOT && !table.is_branch_of_mounts(dot.branch));
         let view = table.view.clone();
         table.drop_if_idle(ino);
         drop(table);

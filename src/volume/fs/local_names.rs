@@ -15,7 +15,7 @@ use std::time::Instant;
 
 use cellfs_base::name::EntryName;
 use cellfs_model::merge::databases;
-use cellfs_model::merge::stores::formats::{LogOwner, owner_of_log};
+use cellfs_model::merge::stores::formats::{LogOwner, is_log_directory, owner_of_log};
 use cellfs_model::record::model::FileKind;
 use rustix::fs::RenameFlags;
 
@@ -227,13 +227,31 @@ impl VolumeFs {
         let Ok(name) = EntryName::new(name) else {
             return Ok(false);
         };
-        let owner = FolderName::new(at.dir, &name);
-        if self.local_name(at)?.is_some() || self.local_name(owner)?.is_some() {
+        if self.local_name(at)?.is_some() {
             return Ok(false);
         }
+        if self.is_shared_file(FolderName::new(at.dir, &name), must_be_open)? {
+            return Ok(true);
+        }
 
+        let table = self.volume.lock();
+        let place = table.inodes.get(&at.dir).and_then(|dir| dir.place.clone());
+        drop(table);
+        match place {
+            Some((above, dir_name)) if !must_be_open && is_log_directory(dir_name.as_bytes()) => {
+                self.is_shared_file(FolderName::new(above, &name), must_be_open)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Returns whether a name shows a replicated file. With `must_be_open`, a program must have it open for writing.
+    fn is_shared_file(&self, at: FolderName<'_>, must_be_open: bool) -> FsResult<bool> {
+        if self.local_name(at)?.is_some() {
+            return Ok(false);
+        }
         let mut table = self.volume.lock();
-        let Some(ino) = table.child(self.volume.cx(), at.dir, &name)? else {
+        let Some(ino) = table.child(self.volume.cx(), at.dir, at.name)? else {
             return Ok(false);
         };
         let inode = table.inode(ino)?;

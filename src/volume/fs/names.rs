@@ -5,13 +5,13 @@ use std::sync::MutexGuard;
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
-use cellfs_base::stamp::Dot;
+use cellfs_base::stamp::{Dot, Stamp};
 use cellfs_model::merge::intent;
 use cellfs_model::merge::intent::EntryTarget;
 use cellfs_model::merge::visible;
 use cellfs_model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
-use cellfs_model::record::model::FileKind;
+use cellfs_model::record::model::{FileKind, FileLocation};
 
 use super::patches::{FileDots, from_changes, mark_copy};
 use super::{FolderName, FsResult, VolumeFs, link, save, stale_entry};
@@ -390,16 +390,27 @@ impl VolumeFs {
             let mut location: Vec<Dot> = own.map(|v| v.location).collect();
             if let Some(r) = table.view.state.record(src, id)? {
                 // Include only dots written or seen locally. An unseen remote version must survive.
-                let own = |dot: &Dot| table.counters.is_own(dot.branch) || i.kind == FileKind::Dir;
+                let own = |dot: &Dot| table.is_branch_of_mounts(dot.branch) || i.kind == FileKind::Dir;
                 let was = |dot: &Dot, part: fn(&VersionRef) -> Dot| {
                     let mut before = i.previous_versions.iter().filter(|v| v.id == id);
                     own(dot) || before.any(|v| part(v) == *dot)
                 };
                 let is_beside = |dot: &Dot| copies.iter().any(|v| v.id == id && v.content == *dot);
-                let others = r.content.iter().map(|c| c.stamp.dot());
-                content.extend(others.filter(|d| was(d, |v| v.content) && !is_beside(d)));
-                let others = r.location.iter().map(|l| l.stamp.dot());
-                location.extend(others.filter(|d| was(d, |v| v.location)));
+                let mut others = r.content.iter().map(|c| c.stamp.dot());
+                content.extend(others.clone().filter(|d| was(d, |v| v.content) && !is_beside(d)));
+
+                // A location that outlives all versions would be filled with an old one.
+                let ends_content = r.derived.links == 0 && others.all(|dot| content.contains(&dot));
+                for place in &r.location {
+                    let dot = place.stamp.dot();
+                    if !location.contains(&dot)
+                        && (was(&dot, |v| v.location)
+                            || ends_content && repeats_name(place, &i.shown)
+                            || self.is_from_earlier_start(table, place.stamp))
+                    {
+                        location.push(dot);
+                    }
+                }
             }
             out.push(FileDots {
                 id,
@@ -408,6 +419,13 @@ impl VolumeFs {
             });
         }
         Ok(out)
+    }
+
+    /// Returns whether this node made a commit before its last stop or crash. An inode knows the versions of such
+    /// commits, but not a move that has lost to another one.
+    fn is_from_earlier_start(&self, table: &InodeTable, stamp: Stamp) -> bool {
+        table.earlier_commits.precedes_mounts(stamp.dot())
+            && self.volume.store.author_of(&table.view, stamp) == Some(self.volume.node())
     }
 
     /// Finishes an operation on two names: updates the directories, wakes the worker and
@@ -505,6 +523,11 @@ impl VolumeFs {
         }
         Ok(out)
     }
+}
+
+/// Returns whether a location is no move, and has only brought a deleted file back at the shown name.
+fn repeats_name(place: &FileLocation, shown: &VisibleEntry) -> bool {
+    place.prev.is_none() && place.name == shown.name && shown.parents.contains(&place.parent)
 }
 
 /// Returns the new file id if the changes split the moved entry off as a separate file.

@@ -49,6 +49,7 @@ mod present;
 mod previews;
 mod racing;
 mod random_ops;
+mod restarts;
 mod saves;
 mod snapshots;
 mod stores;
@@ -73,6 +74,10 @@ const ME: CallerCredentials = CallerCredentials {
 };
 
 fn volume(dir: &Path, node: u8) -> Arc<Volume> {
+    open_volume(dir, node, VolumeStart::Recover)
+}
+
+fn open_volume(dir: &Path, node: u8, start: VolumeStart) -> Arc<Volume> {
     let author = AuthorIdentity {
         node: NodeId([node; 32]),
         name: format!("n{node}"),
@@ -84,10 +89,7 @@ fn volume(dir: &Path, node: u8) -> Arc<Volume> {
         name,
         author,
         listener,
-        ABOVE.get(),
-        VolumeStart::Recover,
-    )
-    .unwrap()
+        ABOVE.get(), start).unwrap()
 }
 
 /// Like [`volume`], with a first commit under version 3 of the merge rules.

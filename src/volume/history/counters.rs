@@ -73,10 +73,10 @@ impl BranchCounters {
         self.ordered = start_after(self.ordered.branch);
     }
 
-    /// Returns whether this run writes a branch.
+    /// Returns the branches that this process writes now. The node has written others before.
     #[must_use]
-    pub fn is_own(&self, branch: BranchId) -> bool {
-        branch == self.branch || branch == self.ordered.branch
+    pub fn branches(&self) -> [BranchId; 2] {
+        [self.branch, self.ordered.branch]
     }
 
     /// Consumes the stamp for a commit on `heads`. Also returns the number of allocated file ids.

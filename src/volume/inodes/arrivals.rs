@@ -21,8 +21,6 @@ use crate::VolumeResult;
 pub(crate) struct ArrivalMarks {
     /// The directories in which an [unconfirmed](VolumeInode::is_unconfirmed) inode was forgotten.
     dirs: HashSet<FileId>,
-    /// The branches of the earlier processes that have served the same mounts.
-    earlier_branches: Vec<BranchId>,
 }
 
 /// Lists the branches that have made a file and its content. A save keeps the id of the replaced file.
@@ -34,9 +32,9 @@ fn list_branches(entry: &VisibleEntry) -> impl Iterator<Item = BranchId> {
 impl InodeTable {
     /// Makes the next `fsync` of its directory cover the content, if the inode is a new file or directory.
     pub(crate) fn note_new_name(&mut self, ino: InodeNumber) {
+        let is_earlier = |branch| self.is_earlier_branch(branch);
+        let is_new = self.inodes.get(&ino).is_some_and(|inode| inode.created_ms > 0 || list_branches(&inode.shown).any(is_earlier));
         if let Some(inode) = self.inodes.get_mut(&ino) {
-            let is_earlier = |branch| self.arrivals.earlier_branches.contains(&branch);
-            let is_new = inode.created_ms > 0 || list_branches(&inode.shown).any(is_earlier);
             inode.is_unconfirmed = is_new && matches!(inode.kind, FileKind::File | FileKind::Dir);
         }
     }
@@ -46,15 +44,10 @@ impl InodeTable {
         self.arrivals = marks;
     }
 
-    /// Returns whether this process writes a branch, or an earlier one that has served the same mounts.
-    pub(super) fn is_branch_of_mounts(&self, branch: BranchId) -> bool {
-        self.counters.is_own(branch) || self.arrivals.earlier_branches.contains(&branch)
-    }
 
     /// Returns the marks for the next process, whose inodes do not say which of them are arrivals.
     pub(crate) fn hand_over_arrivals(&self) -> ArrivalMarks {
         let mut marks = self.arrivals.clone();
-        marks.earlier_branches.push(self.counters.branch);
         let arrivals = self.inodes.values().filter(|inode| inode.is_unconfirmed);
         let places = arrivals.flat_map(VolumeInode::places);
         let dirs = places.filter_map(|(dir, _)| self.inodes.get(&dir));

@@ -8,9 +8,10 @@ use std::time::Instant;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use lru::LruCache;
+use serde::{Deserialize, Serialize};
 
 use super::inode::InodeNumber;
-use super::locks::{FileLock, LockFamily};
+use super::locks::{FileLock, LockFamily, LockTable};
 
 /// The bytes of a database that SQLite locks, according to SQLite's file format.
 const LOCK_BYTES: Range<u64> = 0x4000_0000..0x4000_0200;
@@ -151,6 +152,17 @@ pub(crate) struct OpenDatabase {
     /// The databases that a program has locked for writing together with this one, since the last commit.
     pub(crate) partners: BTreeSet<InodeNumber>,
     pub(crate) progress: DatabaseProgress,
+    /// A program had a lock in the previous process, and its mount has not restored the lock yet.
+    pub(crate) awaits_lock: bool,
+}
+
+/// An open database during a restart in place. The next process commits and merges before it has the mounts and their locks.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct HandedDatabase {
+    ino: InodeNumber,
+    dir: InodeNumber,
+    name: EntryName,
+    is_locked: bool,
 }
 
 impl OpenDatabase {
@@ -166,6 +178,7 @@ impl OpenDatabase {
             has_unlogged_writes: false,
             partners: BTreeSet::new(),
             progress: DatabaseProgress::default(),
+ awaits_lock: false,
         }
     }
 }
@@ -181,6 +194,26 @@ pub(crate) struct DatabaseTable {
 }
 
 impl DatabaseTable {
+    /// Lists the open databases for the next process.
+    pub(crate) fn hand_over(&self, locks: &LockTable) -> Vec<HandedDatabase> {
+        let describe = |(ino, database): (&InodeNumber, &OpenDatabase)| HandedDatabase {
+            ino: *ino,
+            dir: database.dir,
+            name: database.name.clone(),
+            is_locked: locks.on(*ino).iter().any(is_sqlite_lock),
+        };
+        self.open.iter().map(describe).collect()
+    }
+
+    /// Continues with the open databases of the previous process.
+    pub(crate) fn take_over(&mut self, databases: Vec<HandedDatabase>) {
+        for handed in databases {
+            let mut database = OpenDatabase::new(handed.dir, handed.name);
+            database.awaits_lock = handed.is_locked;
+            self.open.insert(handed.ino, database);
+        }
+    }
+
     /// Returns the mask for the reads of an inode.
     pub(crate) fn mask_of(&self, ino: InodeNumber) -> Option<CounterMask> {
         self.open.get(&ino)?.progress.mask

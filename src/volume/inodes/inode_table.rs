@@ -120,6 +120,7 @@ pub struct InodeTable {
     pub stale: HashSet<(InodeNumber, EntryName)>,
     /// Counters of the current run's branch.
     pub counters: BranchCounters,
+    pub(crate) earlier_commits: super::own_commits::EarlierCommits,
     /// The last head record in the journal.
     pub last_committed: Option<crate::journal::HeadRecord>,
     /// The state that the root's attributes were read from.
@@ -169,7 +170,8 @@ impl InodeTable {
             unreconciled_since: None,
             stale: HashSet::new(),
             counters,
-            last_committed: None,
+ earlier_commits: Default::default(),
+ last_committed: None,
             root_attr_state: None,
             vacated: LruCache::new(VACATED_MAX),
             vacated_paths: LruCache::new(VACATED_MAX),

@@ -480,7 +480,7 @@ impl InodeTable {
     }
 
     /// Returns whether an inode can keep its name when the view has `s` there.
-    fn still_shows(&self, ino: InodeNumber, s: &VisibleEntry) -> bool {
+    pub(crate) fn still_shows(&self, ino: InodeNumber, s: &VisibleEntry) -> bool {
         let is_alike = |i: &&VolumeInode| s.kind == i.shown.kind && self.has_preview_of(i, s);
         self.inodes
             .get(&ino)

@@ -15,6 +15,8 @@ pub(crate) struct StoreWriters {
     open: HashSet<InodeNumber>,
     /// Each store with the files that its program had open, and has not closed since.
     overtaken: Vec<(OvertakenStore, HashSet<InodeNumber>)>,
+    /// The lock files that keep their names against the view, because programs use them.
+    pub(crate) kept_locks: HashSet<InodeNumber>,
 }
 
 impl StoreWriters {
@@ -41,6 +43,21 @@ impl InodeTable {
                 files.remove(&ino);
             }
         }
+    }
+
+    /// Returns whether a program can write to an inode, through a handle or a mapping.
+    pub(crate) fn is_open_for_writing(&self, ino: InodeNumber) -> bool {
+        let inode = self.inodes.get(&ino);
+        inode.is_some_and(|inode| inode.writers > 0 || inode.is_write_passthrough())
+    }
+
+    /// Forgets the kept lock files that programs have closed. Returns whether there were any, which can now follow the view.
+    pub(crate) fn release_store_locks(&mut self) -> bool {
+        let mut kept = std::mem::take(&mut self.store_writers.kept_locks);
+        let count = kept.len();
+        kept.retain(|ino| self.is_open_for_writing(*ino));
+        self.store_writers.kept_locks = kept;
+        self.store_writers.kept_locks.len() < count
     }
 
     fn has_writer(&self, ino: InodeNumber) -> bool {

@@ -198,7 +198,7 @@ impl VolumeWorker<'_> {
         let leases = proposal.leases();
         let mut stale = Vec::new();
         board.withdraw();
-        table.counters.begin_ordered_branch();
+        table.begin_ordered_branch();
         let is_writer = |inode: &VolumeInode| {
             inode.writers > 0 && inode.lease.is_some_and(|lease| leases.contains(&lease))
         };

@@ -260,7 +260,7 @@ impl Volume {
             return true;
         }
         let mut versions = inode.shown.versions.iter();
-        let is_remote = versions.any(|v| v.content.branch != table.counters.branch);
+        let is_remote = versions.any(|v| !table.is_branch_of_mounts(v.content.branch));
         let is_active = clock::now_ns().saturating_sub(inode.attr.mtime) < ACTIVE_LOG_NS;
         if !(inode.shown.name.as_bytes().ends_with(b".log") || is_remote && is_active) {
             return false;

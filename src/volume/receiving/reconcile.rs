@@ -17,7 +17,7 @@ use crate::history::view::View;
 use crate::inodes::inode::{ChildEntry, InodeNumber, ROOT_INO};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;
-use crate::receiving::{open_databases, refresh};
+use crate::receiving::{open_databases, refresh, store_locks};
 use crate::{Volume, VolumeResult};
 
 /// Where the difference between two views comes from.
@@ -126,6 +126,11 @@ impl Volume {
     ) -> VolumeResult<Option<NameChange>> {
         if let Some(database) = table.database_at(dir, name) {
             table.stale.extend([(dir, name.clone()), (dir, database)]);
+            return Ok(None);
+        }
+        if let Some(lock) = store_locks::find_kept_lock(self, table, dir, name, now)? {
+            table.store_writers.kept_locks.insert(lock);
+            table.stale.insert((dir, name.clone()));
             return Ok(None);
         }
         let bound = table.bound_inode(dir, name);

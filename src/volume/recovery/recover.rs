@@ -45,6 +45,7 @@ use crate::history::derive;
 use crate::history::paths::new_place;
 use crate::history::view::{HeadInfo, View};
 use crate::inodes::inode::{InodeContent, PassthroughBinding};
+use crate::inodes::own_commits::EarlierCommits;
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::ordering::proposal::PendingProposal;
 use crate::inodes::overlay_file::CapturedState;
@@ -86,6 +87,7 @@ impl ReplayResult {
     /// Makes the inode table continue from the recovered state.
     pub(crate) fn install(&self, table: &mut InodeTable, counters: BranchCounters) {
         table.counters = counters;
+        table.earlier_commits = EarlierCommits::after_start(self.view.seen());
         let (proposal, shown) = self.proposal.clone().unzip();
         table.view = shown.unwrap_or_else(|| self.view.clone());
         table.inherit_proposal(proposal);

@@ -100,6 +100,9 @@ pub(super) static RENAMED_SQLITE: StoreFormat = StoreFormat {
 /// The pattern of LevelDB's logs.
 const NUMBERED_LOG: &str = "[0-9][0-9][0-9][0-9][0-9]*[0-9].log";
 
+/// The patterns of the subdirectories in which RocksDB may keep those logs.
+const LOG_DIRECTORIES: [&str; 2] = ["[wW][aA][lL]", "wal_dir"];
+
 /// The formats that need no attribute. The first row that fits a file wins.
 pub(super) static FORMATS: [StoreFormat; 12] = [
     StoreFormat {
@@ -121,8 +124,8 @@ pub(super) static FORMATS: [StoreFormat; 12] = [
                 "LOCK",
                 "LOG",
                 "LOG.old*",
-                "[wW][aA][lL]",
-                "wal_dir",
+                LOG_DIRECTORIES[0],
+ LOG_DIRECTORIES[1],
                 "blob_dir",
             ],
             uncounted: &["LOCK", "LOG", "LOG.old*"],
@@ -333,6 +336,12 @@ pub fn owner_of_log(name: &[u8]) -> Option<LogOwner<'_>> {
         return Some(LogOwner::Marker(b"CURRENT"));
     }
     name.strip_suffix(b".wal").map(LogOwner::OpenFile)
+}
+
+/// Returns whether the logs in a directory of this name may have their [`LogOwner::Marker`] in the directory above.
+#[must_use]
+pub fn is_log_directory(name: &[u8]) -> bool {
+    matches_any(&LOG_DIRECTORIES, name)
 }
 
 /// The file that shows a name in the same directory to be the log of a store.
