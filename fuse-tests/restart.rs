@@ -14,6 +14,20 @@ use harness::{
 
 use crate::programs::FsxRun;
 
+/// Returns whether the kernel can keep folders mounted during a restart. Elsewhere, sequences leave that step out.
+fn can_restart_in_place() -> bool {
+    let system = rustix::system::uname();
+    harness::runner::parse_kernel_release(&system.release().to_string_lossy()) >= (6, 9)
+}
+
+/// The step of a sequence that restarts a node under its programs.
+pub(crate) fn restart_in_place(node: &RunningNode) {
+    if can_restart_in_place() {
+        eprintln!("{} restarts in place", node.name());
+        node.cli(&["node", "restart"]);
+    }
+}
+
 /// Starts a process that works in the mount with several kinds of files open.
 fn spawn_workload(node: &RunningNode) -> Child {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/fuse-tests/programs/held.py");

@@ -4,6 +4,7 @@ mod hints;
 mod other_ways;
 mod programs;
 mod sequences;
+mod servers;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -10,7 +10,7 @@ TEST_PACKAGES=(acl attr binutils diffutils faketime git-lfs iproute2 lftp libacl
     nftables openssh-client openssh-sftp-server openssl procps python3 python3-venv rclone restic rsync socat sqlite3
     sshfs strace stress-ng systemd tar tinyproxy-bin unzip vim xfsprogs zstd)
 # The programs whose stores the tests use.
-TEST_PACKAGES+=(borgbackup lmdb-utils mercurial python3-plyvel rocksdb-tools subversion)
+TEST_PACKAGES+=(borgbackup lmdb-utils mercurial python3-lmdb python3-plyvel rocksdb-tools subversion)
 # A reader of the desktop's trash.
 TEST_PACKAGES+=(trash-cli)
 # Ubuntu's package of Chromium would install the service snapd.

@@ -1,4 +1,5 @@
-//! Seeded sequences of real SQLite programs on three nodes, with cuts of the network. The seed also draws the settings.
+//! Seeded sequences of real SQLite programs on three nodes, with cuts of the network and restarts in place. The seed also
+//! draws the settings.
 //!
 //! No reader sees half a transaction. With one writer, every node ends with all rows and without a conflict. With two
 //! writers, each committed row is in the database or in an intact conflict copy, and all copies are listed.
@@ -14,6 +15,7 @@ use super::copies::{assert_copies_are_listed, assert_resolving_removes_all_copie
 use super::{commit, converge, create_named_database, status_text, try_connect};
 use crate::conflicts::names;
 use crate::ordered::{SqliteSession, assert_no_conflicts, sqlite};
+use crate::restart::restart_in_place;
 
 const NODES: usize = 3;
 const STEPS: usize = 40;
@@ -100,7 +102,7 @@ impl DatabaseSequence {
     fn step(&mut self) {
         let node: usize = self.rng.below(NODES);
         let writer = self.rng.below(self.writers);
-        match self.rng.below(17_u8) {
+        match self.rng.below(19_u8) {
             0..=4 => self.insert(writer),
             5..=7 => drop(self.read(node)),
             8 => drop(self.run(node, "pragma wal_checkpoint(truncate)")),
@@ -120,6 +122,8 @@ impl DatabaseSequence {
             13 => self.net.heal(),
             14 => commit(&self.nodes[node]),
             15 => self.run_long_transaction(writer, node),
+            16 => restart_in_place(&self.nodes[node]),
+            17 => self.restart_beside_reader(writer),
             _ => {
                 self.settle();
                 self.check_readers();
@@ -187,6 +191,36 @@ impl DatabaseSequence {
         }
     }
 
+    /// Restarts a node whose program has the database open, after another node has read it.
+    fn restart_beside_reader(&mut self, writer: usize) {
+        let reader = (writer + 1 + self.rng.below(NODES - 1)) % NODES;
+        if self.sessions[writer].is_none() {
+            self.connect(writer);
+        }
+        self.insert(writer);
+        self.settle();
+        // The last program that closes a database deletes the log.
+        self.close(reader);
+        self.read(reader);
+        self.settle();
+        if self.rng.one_in(2) {
+            self.insert(writer);
+        }
+
+        for _ in 0..=self.rng.below(2_u8) {
+            restart_in_place(&self.nodes[writer]);
+        }
+        if self.rng.one_in(3) {
+            self.read(reader);
+        }
+        self.insert(writer);
+        if !self.rng.one_in(3) {
+            self.close(writer);
+            self.settle();
+            self.read(writer);
+        }
+    }
+
     /// Lets the nodes meet during a transaction that has written the database, and often cuts `other` off before its end.
     fn run_long_transaction(&mut self, writer: usize, other: usize) {
         self.settle();
@@ -209,6 +243,9 @@ impl DatabaseSequence {
         let has_journal = self.settings.programs[writer].has_journal();
         if has_journal {
             self.settle();
+            if self.rng.one_in(4) {
+                restart_in_place(&self.nodes[writer]);
+            }
         } else {
             assert!(!self.nodes[writer].try_cli(&["sync"]).status.success());
         }
@@ -347,7 +384,13 @@ fn run_sequences(writers: usize) {
             rows: BTreeSet::new(),
         };
         sequence.settle();
-        (0..STEPS).for_each(|_| sequence.step());
+        let restart_at = sequence.rng.below(STEPS);
+        for step in 0..STEPS {
+            if step == restart_at {
+                sequence.restart_beside_reader(0);
+            }
+            sequence.step();
+        }
         assert!(!sequence.rows.is_empty());
         sequence.check_end(&lab.dir("copies"));
     }

@@ -1,4 +1,5 @@
-//! Seeded sequences of real programs on three nodes, with cuts of the network and of the history, and restarts.
+//! Seeded sequences of real programs on three nodes, with cuts of the network and of the history, and restarts. A node
+//! also restarts in place while a server has the store open and another node reads it.
 //!
 //! If those fall between the runs of the program, the store ends with every write, or as one conflict whose sides have
 //! them. If the network is cut at any time, the store ends sound or listed.
@@ -12,7 +13,9 @@ use harness::{RunningNode, SOON, TestCluster, rounds, wait_converged, wait_conve
 use testkit::{SeededRng, read_seed};
 
 use super::programs::{self, StoreProgram, run_script, try_script};
+use super::servers::{self, ServerKind, StoreServer};
 use super::{list_conflicts, side_directory};
+use crate::restart::restart_in_place;
 
 const NODES: usize = 3;
 const STEPS: usize = 14;
@@ -28,6 +31,7 @@ enum CutTiming {
 
 struct StoreSequence {
     program: &'static StoreProgram,
+    server: ServerKind,
     timing: CutTiming,
     rng: SeededRng,
     nodes: Vec<RunningNode>,
@@ -42,12 +46,13 @@ struct StoreSequence {
 impl StoreSequence {
     fn step(&mut self) {
         let node: usize = self.rng.below(NODES);
-        match self.rng.below(14_u8) {
+        match self.rng.below(15_u8) {
             0..=5 => self.write(node),
             6 | 7 => self.read(node),
             8..=10 => self.regroup(),
             11 => self.restart(node),
             12 => self.cut_history(),
+            13 => self.serve_across_restart(node),
             _ => self.check_and_settle(),
         }
     }
@@ -79,9 +84,13 @@ impl StoreSequence {
         is_whole
     }
 
-    fn write(&mut self, node: usize) {
+    fn next_key(&mut self) -> String {
         self.writes += 1;
-        let key = format!("key-{}", self.writes);
+        format!("key-{}", self.writes)
+    }
+
+    fn write(&mut self, node: usize) {
+        let key = self.next_key();
         let length = [10, 10, 40_000][self.rng.below(3_usize)];
         let digits = (0..length).map(|_| char::from(b'0' + self.rng.below(10_u8)));
         let value = String::from_iter(digits);
@@ -100,6 +109,56 @@ impl StoreSequence {
         self.run(node, self.program.read, &[]);
     }
 
+    /// Keeps the store open on a node that restarts in place, after another node has read the store.
+    fn serve_across_restart(&mut self, node: usize) {
+        if !list_conflicts(&self.nodes[node]).is_empty() {
+            return restart_in_place(&self.nodes[node]);
+        }
+        eprintln!("{} starts a server", self.nodes[node].name());
+        let home = tempfile::tempdir().expect("a directory");
+        let mut server =
+            StoreServer::start(self.server, self.program, &self.dir(node), home.path());
+        self.write_through(node, &mut server);
+
+        let others = [1, 2].map(|offset| (node + offset) % NODES);
+        let near = others
+            .into_iter()
+            .find(|other| self.groups[*other] == self.groups[node]);
+        self.read(near.unwrap_or(others[0]));
+        let is_shared = matches!(self.server, ServerKind::Shared(_));
+        if is_shared && self.rng.one_in(2) {
+            self.write(node);
+        }
+        restart_in_place(&self.nodes[node]);
+        if is_shared {
+            self.write(node);
+        }
+
+        let is_whole = self.write_through(node, &mut server);
+        assert!(server.stop() || !is_whole, "the server has failed");
+        self.await_server(node);
+    }
+
+    /// Like [`Self::run`], for a write of a server.
+    fn write_through(&mut self, node: usize, server: &mut StoreServer) -> bool {
+        let key = self.next_key();
+        eprintln!("the server of {} writes {key}", self.nodes[node].name());
+        let is_whole =
+            self.timing == CutTiming::BetweenRuns && list_conflicts(&self.nodes[node]).is_empty();
+        assert!(server.put(&key) || !is_whole, "the server has failed");
+        self.keys.extend(is_whole.then_some(key));
+        self.await_server(node);
+        is_whole
+    }
+
+    fn await_server(&self, node: usize) {
+        if self.timing == CutTiming::BetweenRuns {
+            // Only this finds the writes to a mapping at once.
+            self.nodes[node].cli(&["sync", "--level", "1"]);
+            self.await_arrival();
+        }
+    }
+
     /// Waits until the nodes of each group have the same commits, and the content of the store.
     fn await_arrival(&self) {
         self.nodes.iter().for_each(RunningNode::wait_committed);
@@ -112,13 +171,7 @@ impl StoreSequence {
             } else {
                 wait_converged(&members, "cell", 2 * SOON);
             }
-            for member in members {
-                run_script(
-                    "find . -type f -exec cat {} + >/dev/null",
-                    &member.at(AROUND),
-                    &[],
-                );
-            }
+            members.into_iter().for_each(fetch_store);
         }
     }
 
@@ -238,7 +291,22 @@ impl StoreSequence {
     }
 }
 
-fn run_sequences(program: &'static StoreProgram, timing: CutTiming) {
+/// Reads the store, so that a node has the content of its large files. An unsettled store cannot be opened, but its sides can.
+fn fetch_store(node: &RunningNode) {
+    let read_all = "find . -type f -exec cat {} + >/dev/null";
+    let output = try_script(read_all, &node.at(AROUND), &[]);
+    let conflicts = list_conflicts(node);
+    assert!(
+        output.status.success() || !conflicts.is_empty(),
+        "{output:?}"
+    );
+    let stores = conflicts.iter().filter(|conflict| conflict.store.is_some());
+    for side in stores.flat_map(|conflict| &conflict.copies) {
+        try_script(read_all, &side_directory(node, side), &[]);
+    }
+}
+
+fn run_sequences(program: &'static StoreProgram, server: ServerKind, timing: CutTiming) {
     let first_seed = read_seed("CELLFS_TEST_STORE_SEED");
     for seed in (first_seed..).take(rounds("CELLFS_TEST_STORE_SEQUENCES", 1)) {
         eprintln!("seed {seed}: {timing:?}");
@@ -246,6 +314,7 @@ fn run_sequences(program: &'static StoreProgram, timing: CutTiming) {
         let net = TestNetwork::bridge(NODES);
         let mut sequence = StoreSequence {
             program,
+            server,
             timing,
             rng: SeededRng::new(seed),
             nodes: net::cell(&net, &lab),
@@ -264,8 +333,10 @@ fn run_sequences(program: &'static StoreProgram, timing: CutTiming) {
         run_script(program.create, &first.at(AROUND), &[]);
         sequence.await_arrival();
 
-        // Without this, many sequences would never have two sides.
         sequence.write(0);
+        sequence.serve_across_restart(0);
+        sequence.check_and_settle();
+        // Without this, many sequences would never have two sides.
         sequence.set_groups([0, 0, 1]);
         (0..STEPS).for_each(|_| sequence.step());
         sequence.check_and_settle();
@@ -277,7 +348,7 @@ fn run_sequences(program: &'static StoreProgram, timing: CutTiming) {
 }
 
 macro_rules! store_sequences {
-    ($name:ident, $program:expr, $(#[$between:meta])* => $(#[$need:meta])*) => {
+    ($name:ident, $program:expr, $server:expr, $(#[$between:meta])* => $(#[$need:meta])*) => {
         mod $name {
             use super::*;
 
@@ -287,7 +358,7 @@ macro_rules! store_sequences {
             $(#[$need])*
             #[test]
             fn keeps_every_write_in_the_store_or_in_a_side() {
-                run_sequences(&$program, CutTiming::BetweenRuns);
+                run_sequences(&$program, $server, CutTiming::BetweenRuns);
             }
 
             #[slow]
@@ -296,16 +367,16 @@ macro_rules! store_sequences {
             $(#[$need])*
             #[test]
             fn is_sound_or_listed_after_cuts_at_any_time() {
-                run_sequences(&$program, CutTiming::AnyTime);
+                run_sequences(&$program, $server, CutTiming::AnyTime);
             }
         }
     };
 }
 
-store_sequences!(leveldb, programs::LEVELDB, => #[needs::files("/usr/lib/python3/dist-packages/plyvel")]);
-store_sequences!(rocksdb, programs::ROCKSDB, #[slow] => #[needs::programs("ldb")]);
-store_sequences!(lmdb, programs::LMDB, #[slow] => #[needs::programs("mdb_load")]);
-store_sequences!(duckdb, programs::DUCKDB, => #[needs::programs("duckdb")]);
-store_sequences!(mercurial, programs::MERCURIAL, => #[needs::programs("hg")]);
-store_sequences!(subversion, programs::SUBVERSION, #[slow] => #[needs::programs("svnadmin")]);
-store_sequences!(borg, programs::BORG, #[slow] => #[needs::programs("borg")]);
+store_sequences!(leveldb, programs::LEVELDB, servers::LEVELDB, => #[needs::files("/usr/lib/python3/dist-packages/plyvel")]);
+store_sequences!(rocksdb, programs::ROCKSDB, servers::ROCKSDB, #[slow] => #[needs::programs("ldb")]);
+store_sequences!(lmdb, programs::LMDB, servers::LMDB, #[slow] => #[needs::programs("mdb_load")] #[needs::files("/usr/lib/python3/dist-packages/lmdb")]);
+store_sequences!(duckdb, programs::DUCKDB, servers::DUCKDB, => #[needs::programs("duckdb")]);
+store_sequences!(mercurial, programs::MERCURIAL, ServerKind::Shell, => #[needs::programs("hg")]);
+store_sequences!(subversion, programs::SUBVERSION, ServerKind::Shell, #[slow] => #[needs::programs("svnadmin")]);
+store_sequences!(borg, programs::BORG, ServerKind::Shell, #[slow] => #[needs::programs("borg")]);

@@ -1,10 +1,12 @@
-//! Seeded sequences of git commands in one working tree on three nodes, with cuts and polling.
+//! Seeded sequences of git commands in one working tree on three nodes, with cuts, polling and restarts in place.
 //!
 //! In each round the nodes form groups. One node of each group works, and the others run
 //! `git status`. Several sequences share a cell and its cuts, each in a repository of its own.
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use testkit::git_work::{GitLedger, RepositoryWork};
 use testkit::{SeededRng, read_seed};
 
 use super::{list_conflicts, wait_whole};
+use crate::restart::restart_in_place;
 
 const ROUNDS: usize = 4;
 const SEQUENCES_PER_CELL: usize = 10;
@@ -35,6 +38,8 @@ struct GitSequence {
     ledger: GitLedger,
     /// What each node had at the end of the last round.
     work: [RepositoryWork; 3],
+    /// The round in which a node of each group restarts during the work.
+    restart_round: usize,
 }
 
 impl GitSequence {
@@ -52,6 +57,7 @@ impl GitSequence {
             name,
             ledger,
             work: Default::default(),
+            restart_round: SeededRng::new(seed).below(ROUNDS),
         }
     }
 
@@ -109,6 +115,31 @@ fn with_polling(pollers: &[&RunningNode], name: &str, work: impl FnOnce()) {
     });
 }
 
+/// Restarts a node in place, `delay` after the start of `work`. Meanwhile a further git has the repository `name` open there.
+fn with_restart(node: &RunningNode, name: &str, delay: Duration, work: impl FnOnce()) {
+    let mut command = git::command(&node.at(name), &["cat-file", "--batch-check"]);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut reader = command.spawn().expect("git starts");
+    let mut input = reader.stdin.take().expect("a pipe");
+    let mut answers = BufReader::new(reader.stdout.take().expect("a pipe")).lines();
+    let mut ask = move || {
+        writeln!(input, "HEAD").expect("written");
+        answers.next().expect("an answer").expect("read");
+    };
+
+    ask();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            std::thread::sleep(delay);
+            restart_in_place(node);
+        });
+        work();
+    });
+    ask();
+    drop(ask);
+    assert!(reader.wait().expect("git ends").success());
+}
+
 /// Runs sequences in one cell. Returns the number of steps that git accepted.
 fn run_sequences(seeds: &[u64]) -> usize {
     let net = TestNetwork::bridge(3);
@@ -138,7 +169,16 @@ fn run_sequences(seeds: &[u64]) -> usize {
                 let before = sequence.check(worker, &group, &conflicts);
                 if round < ROUNDS {
                     let name = sequence.name.clone();
-                    with_polling(&members, &name, || sequence.work(worker, &group, before));
+                    let is_restarted = sequence.restart_round == round;
+                    let work =
+                        || with_polling(&members, &name, || sequence.work(worker, &group, before));
+                    if is_restarted {
+                        let poller = members.first().filter(|_| rng.one_in(3));
+                        let delay = Duration::from_millis(rng.below(300));
+                        with_restart(poller.unwrap_or(&worker), &name, delay, work);
+                    } else {
+                        work();
+                    }
                 }
             }
             members.push(worker);

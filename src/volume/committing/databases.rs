@@ -109,7 +109,8 @@ impl InodeTable {
             child.is_some_and(|child| child.since() > 0)
         };
         !self.locks.on(ino).is_empty()
-            || database.awaits_lock || database.taken_at.is_some()
+            || database.awaits_lock
+            || database.taken_at.is_some()
             || database.activity.has_work
             || database.progress.stage == CatchUpStage::DroppingPages
             || self

@@ -237,7 +237,7 @@ impl VolumeWorker<'_> {
     fn release_databases(&self) -> VolumeResult<()> {
         let mut table = self.volume.lock();
         let has_closed_lock = table.release_store_locks();
- if !table.release_databases() && !has_closed_lock {
+        if !table.release_databases() && !has_closed_lock {
             return Ok(());
         }
         let next = NextView::Shown(table.shown_view());

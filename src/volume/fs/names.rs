@@ -390,14 +390,19 @@ impl VolumeFs {
             let mut location: Vec<Dot> = own.map(|v| v.location).collect();
             if let Some(r) = table.view.state.record(src, id)? {
                 // Include only dots written or seen locally. An unseen remote version must survive.
-                let own = |dot: &Dot| table.is_branch_of_mounts(dot.branch) || i.kind == FileKind::Dir;
+                let own =
+                    |dot: &Dot| table.is_branch_of_mounts(dot.branch) || i.kind == FileKind::Dir;
                 let was = |dot: &Dot, part: fn(&VersionRef) -> Dot| {
                     let mut before = i.previous_versions.iter().filter(|v| v.id == id);
                     own(dot) || before.any(|v| part(v) == *dot)
                 };
                 let is_beside = |dot: &Dot| copies.iter().any(|v| v.id == id && v.content == *dot);
                 let mut others = r.content.iter().map(|c| c.stamp.dot());
-                content.extend(others.clone().filter(|d| was(d, |v| v.content) && !is_beside(d)));
+                content.extend(
+                    others
+                        .clone()
+                        .filter(|d| was(d, |v| v.content) && !is_beside(d)),
+                );
 
                 // A location that outlives all versions would be filled with an old one.
                 let ends_content = r.derived.links == 0 && others.all(|dot| content.contains(&dot));

@@ -84,12 +84,7 @@ fn open_volume(dir: &Path, node: u8, start: VolumeStart) -> Arc<Volume> {
     };
     let name = "cell".parse().unwrap();
     let listener = Arc::<CommitRecorder>::default();
-    Volume::open(
-        dir,
-        name,
-        author,
-        listener,
-        ABOVE.get(), start).unwrap()
+    Volume::open(dir, name, author, listener, ABOVE.get(), start).unwrap()
 }
 
 /// Like [`volume`], with a first commit under version 3 of the merge rules.

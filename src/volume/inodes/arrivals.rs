@@ -33,7 +33,9 @@ impl InodeTable {
     /// Makes the next `fsync` of its directory cover the content, if the inode is a new file or directory.
     pub(crate) fn note_new_name(&mut self, ino: InodeNumber) {
         let is_earlier = |branch| self.is_earlier_branch(branch);
-        let is_new = self.inodes.get(&ino).is_some_and(|inode| inode.created_ms > 0 || list_branches(&inode.shown).any(is_earlier));
+        let is_new = self.inodes.get(&ino).is_some_and(|inode| {
+            inode.created_ms > 0 || list_branches(&inode.shown).any(is_earlier)
+        });
         if let Some(inode) = self.inodes.get_mut(&ino) {
             inode.is_unconfirmed = is_new && matches!(inode.kind, FileKind::File | FileKind::Dir);
         }
@@ -43,7 +45,6 @@ impl InodeTable {
     pub(crate) fn take_over_arrivals(&mut self, marks: ArrivalMarks) {
         self.arrivals = marks;
     }
-
 
     /// Returns the marks for the next process, whose inodes do not say which of them are arrivals.
     pub(crate) fn hand_over_arrivals(&self) -> ArrivalMarks {

@@ -178,7 +178,7 @@ impl OpenDatabase {
             has_unlogged_writes: false,
             partners: BTreeSet::new(),
             progress: DatabaseProgress::default(),
- awaits_lock: false,
+            awaits_lock: false,
         }
     }
 }

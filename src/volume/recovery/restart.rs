@@ -36,13 +36,13 @@ use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::inodes::arrivals::ArrivalMarks;
 use crate::inodes::database_table::HandedDatabase;
-use crate::inodes::own_commits::EarlierCommits;
 use crate::inodes::forgotten::ForgottenInode;
 use crate::inodes::index_form::{IndexForm, LocalIndex};
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::ordering::proposal::PendingProposal;
 use crate::inodes::overlay_file::{OverlayFile, OverlayTimes};
+use crate::inodes::own_commits::EarlierCommits;
 use crate::inodes::preview_table::FilePreview;
 use crate::journal::{JournalEntry, JournalError, RecoveredJournal};
 use crate::{Volume, VolumeResult, WorkerRequest};
@@ -63,9 +63,9 @@ struct InodeTableHeader {
     next_ino: InodeNumber,
     next_overlay_number: u64,
     arrivals: ArrivalMarks,
- earlier_commits: EarlierCommits,
- databases: Vec<HandedDatabase>,
- kept_locks: HashSet<InodeNumber>,
+    earlier_commits: EarlierCommits,
+    databases: Vec<HandedDatabase>,
+    kept_locks: HashSet<InodeNumber>,
     inodes: usize,
 }
 
@@ -386,9 +386,9 @@ impl VolumeWorker<'_> {
             next_ino: table.next_ino,
             next_overlay_number: v.overlay_counter.load(Ordering::Relaxed),
             arrivals: table.hand_over_arrivals(),
- earlier_commits: table.hand_over_commits(),
- databases: table.databases.hand_over(&table.locks),
- kept_locks: table.store_writers.kept_locks.clone(),
+            earlier_commits: table.hand_over_commits(),
+            databases: table.databases.hand_over(&table.locks),
+            kept_locks: table.store_writers.kept_locks.clone(),
             inodes: table.inodes.values().count(),
         };
         write_frame(&mut to, &head)?;
@@ -432,9 +432,9 @@ impl InodeTable {
         self.stale = head.stale.into_iter().collect();
         self.take_over_forgotten(head.forgotten);
         self.take_over_arrivals(head.arrivals);
- self.earlier_commits = head.earlier_commits;
- self.databases.take_over(head.databases);
- self.store_writers.kept_locks = head.kept_locks;
+        self.earlier_commits = head.earlier_commits;
+        self.databases.take_over(head.databases);
+        self.store_writers.kept_locks = head.kept_locks;
         self.next_ino = head.next_ino;
     }
 

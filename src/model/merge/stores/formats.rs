@@ -125,7 +125,7 @@ pub(super) static FORMATS: [StoreFormat; 12] = [
                 "LOG",
                 "LOG.old*",
                 LOG_DIRECTORIES[0],
- LOG_DIRECTORIES[1],
+                LOG_DIRECTORIES[1],
                 "blob_dir",
             ],
             uncounted: &["LOCK", "LOG", "LOG.old*"],

@@ -1,4 +1,4 @@
-//! Seeded runs of a made-up program on four nodes that exchange commits in any order, and settle at any time.
+//! Seeded runs of a made-up program on four nodes that exchange commits in any order, and settle and restart at any time.
 //!
 //! The program keeps its keys in one file with a new name for each run, which `v/current` names.
 
@@ -8,6 +8,7 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use testkit::{SeededRng, read_seed};
 
 use super::super::random_ops::env_number;
+use super::super::restarts::restart_in_place;
 use super::*;
 
 const NODES: u8 = 4;
@@ -94,19 +95,19 @@ fn run_program(f: &VolumeFs, key: &str) {
 
 fn run_seed(seed: u64) {
     let rng = &mut SeededRng::new(seed);
-    let cell = StoreTestCell::new(
+    let mut cell = StoreTestCell::new(
         NODES,
         &[".gitattributes=v store", "v/current=start", "v/start=start"],
     );
     let runs_on_mixtures = seed % 2 == 1;
-    let read_states = |node| read_states(node, runs_on_mixtures);
+    let read_states = |node: &VolumeFs| read_states(node, runs_on_mixtures);
     let mut written = StoreKeys::new();
     let mut given_up = StoreKeys::new();
     for step in 0..STEPS {
         let number = rng.below(cell.nodes.len());
         let node = &cell.nodes[number];
         let is_listed = !list_conflicts(node).is_empty();
-        match rng.below(10_u8) {
+        match rng.below(11_u8) {
             0 | 1 if runs_on_mixtures || !is_listed => {
                 eprintln!("node {number} writes key-{step}");
                 let key = format!("key-{step}");
@@ -125,13 +126,29 @@ fn run_seed(seed: u64) {
                 given_up.extend(others.filter(|key| !kept.contains(key)));
                 assert_eq!(read_states(node), [Some(kept)]);
             }
+            5 if !is_listed => {
+                eprintln!("node {number} restarts in place, and writes key-{step}");
+                let open = walk(node, "v/current");
+                node.open(open, true, false).unwrap();
+                let reader = &cell.nodes[(number + 1) % cell.nodes.len()];
+                pull(node.volume(), reader.volume());
+                read_states(reader);
+                let id = u8::try_from(number + 1).unwrap();
+                let home = node.volume().dir().to_owned();
+                let node = restart_in_place(node, &home, id);
+                let key = format!("key-{step}");
+                run_program(&node, &key);
+                node.release(open, true);
+                written.insert(key);
+                cell.nodes[number] = node;
+            }
             _ => {
                 let other = rng.below(cell.nodes.len());
                 eprintln!("node {number} hears node {other}");
                 pull(cell.nodes[other].volume(), node.volume());
             }
         }
-        read_states(node);
+        read_states(&cell.nodes[number]);
     }
 
     cell.meet();
