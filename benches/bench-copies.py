@@ -133,7 +133,7 @@ def time_healing(cell: Cell, limit: float, is_busy: bool) -> None:
     editor = Repeat(lambda: time_edit(first, second), 0.1) if is_busy else None
     time.sleep(15)
     start, earlier_edits = time.monotonic(), len(editor.results) if editor else 0
-    first.run("node", "forget", victim.name)
+    first.run("node", "forget", "--yes", victim.name)
     wait_for(lambda: cell.count_copies()[0] == 2, "healing", pause=0.1)
     seconds = time.monotonic() - start
     rate = lost / MB / seconds

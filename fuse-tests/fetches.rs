@@ -94,7 +94,7 @@ fn silent_member_delays_replication_only_briefly() {
     let abandoned = b.log().matches("given up").count();
     assert!((1..=2).contains(&abandoned), "{}", b.log());
     // Nodes stop waiting for the head of a removed member.
-    a.cli(&["node", "forget", &id]);
+    a.cli(&["node", "forget", &id, "--yes"]);
     wait_converged(&[a, b], "cell", SOON);
     runtime.block_on(peers.shutdown());
 }

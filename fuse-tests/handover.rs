@@ -151,7 +151,11 @@ fn commands_that_give_content_up_name_all_of_it() {
     content.assert_named_in(&messages(&a.try_cli(&["node", "leave", "--force"])));
     let health = b.try_cli(&["status", "--check"]);
     assert_eq!(health.status.code(), Some(7), "{health:?}");
-    let forgotten = b.try_cli(&["node", "forget", "a"]);
+    assert_names(
+        &refusal(&b, &["node", "forget", "a"]),
+        &[": file ", "--yes"],
+    );
+    let forgotten = b.try_cli(&["node", "forget", "a", "--yes"]);
     assert!(forgotten.status.success(), "{forgotten:?}");
     content.assert_named_in(&messages(&forgotten));
 }

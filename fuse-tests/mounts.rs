@@ -31,7 +31,7 @@ fn mount_returns_when_the_folder_answers() {
     fs::write(dir.join("x"), "x").expect("written at once");
     let said = String::from_utf8(out.stdout).expect("UTF-8");
     let args: Vec<&str> = said.lines().filter_map(|l| l.split(' ').next()).collect();
-    assert_eq!(args, ["node", "join", "git"], "{said}");
+    assert_eq!(args, ["node", "git"], "{said}");
     let again = cellfs(&state, &["mount", &folder]);
     assert_eq!(again.status.code(), Some(1), "{again:?}");
     // A second node cannot mount over the folder either.
@@ -55,36 +55,30 @@ fn mount_returns_when_the_folder_answers() {
 
 #[needs::fuse]
 #[test]
-fn the_join_line_stays_the_same_until_it_is_used() {
+fn no_start_makes_a_ticket_or_prints_a_token() {
     let lab = TestCluster::new();
-    let ticket = |output: &str| {
-        let line = output.lines().find(|l| l.starts_with("join "));
-        let last = line.and_then(|l| l.split(' ').next_back());
-        last.expect("a ticket").to_owned()
+    let state = lab.path("state");
+    let [first, second] =
+        ["first", "second"].map(|name| lab.mount_point(name).display().to_string());
+    let run = |words: &[&str]| {
+        let output = cellfs(&state, words);
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8")
     };
-    let node = lab.first("n1");
-    let mounted_again = |node: &harness::RunningNode, name: &str| {
-        let dir = lab.mount_point(name).display().to_string();
-        ticket(&node.cli(&["mount", &dir]))
-    };
-    let first = mounted_again(&node, "first");
-    assert_eq!(mounted_again(&node, "second"), first);
-    let node = node.stop().start();
-    assert_eq!(mounted_again(&node, "restarted"), first);
-    assert_ne!(node.invite(1), first, "who asks for a ticket gets his own");
-    let other = lab.node("n2").join(&first).start();
-    let next = mounted_again(&node, "third");
-    assert_ne!(next, first);
+    let mut said = run(&["serve", "--listen", "127.0.0.1:0"]);
+    lab.adopt(&state);
+    said += &run(&["node", "restart"]);
+    said += &run(&["mount", &first]);
+    run(&["node", "stop"]);
+    said += &run(&["mount", &second]);
+    lab.adopt(&state);
+
+    said += &fs::read_to_string(state.join("log")).expect("a log");
     assert!(
-        lab.node("n3")
-            .join(&first)
-            .serve()
-            .spawn()
-            .try_ready()
-            .is_err()
+        !said.contains("cellfs1") && !said.contains("://cell:"),
+        "{said}"
     );
-    lab.node("n3").join(&next).start();
-    drop(other);
+    assert_eq!(run(&["node", "tickets"]).trim(), "no tickets");
 }
 
 #[needs::fuse]

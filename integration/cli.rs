@@ -120,12 +120,7 @@ fn mount_daemonizes_and_prints_connection_details() {
     let out = home.ok(&["mount", &mnt, "--name", "n1", "--listen", "127.0.0.1:9"]);
     let lines: Vec<&str> = out.lines().collect();
     assert_eq!(lines.first(), Some(&"node abc123"));
-    let join = format!("join cellfs mount {mnt} --join TICKET-1-86400");
-    assert_eq!(lines.get(1), Some(&join.as_str()));
-    assert_eq!(
-        lines.get(2),
-        Some(&"git http://cell:read@127.0.0.1:9/cell.git")
-    );
+    assert_eq!(lines[1..], ["git http://127.0.0.1:9/cell.git"]);
     let status = home.json(&["status", "--json"]);
     assert_eq!(status["v"], 1);
     assert_eq!(status["name"], "n1");

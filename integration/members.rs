@@ -104,7 +104,7 @@ fn a_forgotten_node_is_told_how_to_come_back_with_its_files() {
     );
     fs::remove_file(b.state.join("node.key")).expect("a key");
     fs::remove_dir_all(b.state.join("cell")).expect("a membership");
-    let b = b.start();
+    let b = b.args(["--bring-files"]).start();
     a.wait_for("own", "2");
     assert!(a.cli(&["node", "forget", "b"]).contains(&b.id));
 }
@@ -265,4 +265,42 @@ fn the_status_says_why_a_copy_on_a_reader_does_not_count() {
         &["status"],
         "a copy on a read-only member does not count",
     );
+}
+
+#[test]
+fn a_forgotten_machine_cannot_return_with_the_ticket_that_it_has_used() {
+    let lab = TestCluster::new();
+    let a = lab.node("a").serve().start();
+    let ticket = a.invite(3);
+    let [_kept, _gone] = ["kept", "gone"].map(|name| lab.node(name).serve().join(&ticket).start());
+    let unused = a.invite(1);
+    let forgotten = a.try_cli(&["node", "forget", "gone"]);
+    assert_fails(&forgotten, 0, "admit nobody any more");
+
+    let again = lab.node("again").serve();
+    assert_eq!(again.clone().join(&ticket).spawn().wait_for_exit(), Some(5));
+    again.join(&unused).start();
+    assert_eq!(a.status().members().count(), 2);
+}
+
+#[needs::fuse]
+#[test]
+fn an_invitation_for_a_path_opens_nothing_else() {
+    let lab = TestCluster::new();
+    let a = lab.first("a");
+    fs::create_dir(a.at("trip")).expect("created");
+    let invite = |path: &str| a.try_cli(&["invite", a.at(path).to_str().expect("UTF-8")]);
+    for path in ["trip", "missing"] {
+        assert_fails(&invite(path), 5, "the rest of its folder");
+    }
+    assert_fails(&invite("trip"), 5, "--cell NAME");
+    assert_eq!(a.cli(&["node", "tickets"]), "no tickets");
+    assert!(invite("").status.success());
+
+    let work = lab.mount_point("work").display().to_string();
+    a.cli(&["mount", &work, "--volume", "work"]);
+    assert_fails(&invite(""), 5, "the volume work");
+    a.cli(&["umount", &work]);
+    assert_fails(&invite(""), 5, "the volume work");
+    a.invite(1);
 }

@@ -28,8 +28,8 @@ use self::formats::Promises;
 const MARK_FILE: &str = "promises";
 /// The version of `promises` during a migration. Release 0.4.0 reads the versions up to 4.
 const CONVERTING: u8 = format::PROMISES - 1;
-/// The files that releases up to 0.4.0 kept for the sake of their predecessors.
-const OBSOLETE_FILES: [&str; 2] = ["merge-rules", "upgraded-members"];
+/// The files that releases up to 0.4.0 kept for the sake of their predecessors, or for the ticket that `mount` printed.
+const OBSOLETE_FILES: [&str; 3] = ["merge-rules", "upgraded-members", "cell/shown"];
 
 /// One change of a state directory.
 #[derive(Debug, PartialEq, Eq)]

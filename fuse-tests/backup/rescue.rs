@@ -267,7 +267,13 @@ fn a_rescued_cell_refuses_a_later_cut_from_a_node_that_cannot_set_it_aside() {
 
     // The node is alone, and moves while its folder is in use.
     let dir = laptop.dir().to_str().expect("UTF-8");
-    laptop.cli(&["mount", dir, "--join", &invite(&rescued, "admin")]);
+    laptop.cli(&[
+        "mount",
+        dir,
+        "--join",
+        &invite(&rescued, "admin"),
+        "--bring-files",
+    ]);
     let check = || format!("{:?}", laptop.try_cli(&["status", "--check"]));
     wait_until(
         SOON,

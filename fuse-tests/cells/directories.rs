@@ -94,3 +94,24 @@ fn a_further_directory_is_mixed_with_another_only_on_request() {
     assert_contains(&asked.text, &["these volumes: Music, Photos, cell."]);
     laptop.run("soon 'test -e Music/in-Music'");
 }
+
+#[needs::fuse]
+#[needs::programs("ip")]
+#[test]
+fn a_start_keeps_the_options_of_its_directory_and_the_place_of_its_check() {
+    let lab = TestCluster::new();
+    let [machine] = BareMachine::start_all(&lab, ["desktop"]);
+    machine
+        .run("mkdir rules; echo 'echo the rule refuses >&2; exit 1' >rules/check; echo text >file");
+    machine.run("(cd rules; cellfs mount ../cell -o noexec --before-accept 'sh ./check')");
+    let upload = "curl -sS --fail-with-body -T file \"$(cellfs volume url --write | sed 's|cell.git$|v1/files/cell/up|')\"";
+    for start in ["cellfs mount cell", "cellfs mount", "cellfs mount cell"] {
+        machine.run(&format!("cellfs node stop; {start}"));
+        machine.run("findmnt -no OPTIONS cell | grep noexec");
+        machine.refuse(upload, "the rule refuses");
+    }
+
+    machine.run("cellfs node stop; cellfs mount cell -o exec --before-accept=true");
+    machine.run(upload);
+    assert!(!machine.run("findmnt -no OPTIONS cell").contains("noexec"));
+}

@@ -71,7 +71,7 @@ fn history_survives_the_replacement_of_every_node_and_still_expires() {
     let d = join("d");
     let lost = a.name().to_owned();
     drop(a.kill());
-    b.cli(&["node", "forget", &lost]);
+    b.cli(&["node", "forget", &lost, "--yes"]);
     b.cli(&["node", "leave"]);
     settle(&c, 18);
     for node in [&c, &d] {

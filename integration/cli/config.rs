@@ -1,4 +1,4 @@
-//! Stored settings, their origins, and the warning about a start that is more open than the last.
+//! Stored settings, their origins, and the restrictions that a start keeps.
 
 use super::CliFixture;
 
@@ -72,6 +72,8 @@ fn a_stored_setting_holds_for_each_start_unless_something_overrides_it() {
     assert_eq!(show(&home, "name")["running"], "n1");
 
     home.ok(&["node", "stop"]);
+    assert_eq!(describe(&home, "listen"), "flag 127.0.0.1:10");
+    home.ok(&["config", "set", "listen=127.0.0.1:9"]);
     assert_eq!(describe(&home, "listen"), "stored 127.0.0.1:9");
     assert_eq!(show(&home, "name")["origin"], "default");
 }
@@ -105,35 +107,70 @@ fn a_secret_is_neither_shown_nor_recorded() {
 }
 
 #[test]
-fn a_start_that_is_more_open_than_the_last_says_so() {
+fn a_restricting_flag_holds_until_it_is_lifted() {
     let home = CliFixture::new();
     let mnt = home.mnt();
-    let start = |flags: &[&str]| {
-        let output = home.run(&[&["mount", &mnt], flags].concat());
+    let start = |flags: &str| {
+        let flags = Vec::from_iter(flags.split_whitespace());
+        let output = home.run(&[&["mount", &mnt], &flags[..]].concat());
         assert_eq!(output.code, 0, "{}", output.err);
+        let keys = [
+            "listen",
+            "read-only",
+            "upload-rate",
+            "before-accept",
+            "plain-http",
+        ];
+        let values = keys.map(|key| describe(&home, key)).join(", ");
         home.ok(&["node", "stop"]);
-        let is_warning = |line: &&str| !line.starts_with("The line `join` is an invitation.");
-        String::from_iter(output.err.lines().filter(is_warning))
+        (values, output.err)
     };
-    assert_eq!(start(&[]), "");
+    let (_, said) = start(
+        "--listen 127.0.0.1:9 --read-only --upload-rate 100K --before-accept hush --plain-http",
+    );
+    assert_eq!(said, "");
+
+    for _ in 0..2 {
+        let (values, said) = start("");
+        assert_eq!(
+            values,
+            "flag 127.0.0.1:9, flag true, flag 100K, flag hush, default false"
+        );
+        for lifting in [
+            "--listen=:9",
+            "--read-only=false",
+            "--upload-rate=none",
+            "--before-accept=true",
+        ] {
+            assert!(said.contains(&format!("(lifted by {lifting})")), "{said}");
+        }
+        assert!(!said.contains("hush"), "{said}");
+    }
+
+    home.ok(&["config", "unset", "read-only"]);
     assert_eq!(
-        start(&[
-            "--listen",
-            "127.0.0.1:9",
-            "--read-only",
-            "--upload-rate",
-            "100K"
-        ]),
+        start("--listen=:9 --upload-rate=none --before-accept=true").1,
         ""
     );
-    let warning = start(&[]);
-    for part in [
-        "instead of 127.0.0.1:9",
-        "writable",
-        "uploads",
-        "cellfs config set",
-    ] {
-        assert!(warning.contains(part), "{warning}");
-    }
-    assert_eq!(start(&[]), "");
+    let (values, said) = start("");
+    assert!(
+        !values.contains("flag") && said.is_empty(),
+        "{values} {said}"
+    );
+}
+
+#[test]
+fn no_variable_and_no_key_of_a_file_is_kept() {
+    let home = CliFixture::new();
+    let mnt = home.mnt();
+    let file = home.dir.path().join("settings.toml");
+    std::fs::write(&file, "read-only = true").expect("written");
+    let mut start = home.command(&["mount", &mnt, "--config", file.to_str().expect("text")]);
+    let output = start.env("CELLFS_UPLOAD_RATE", "1M").output();
+    assert!(output.expect("runs").status.success());
+    home.ok(&["node", "stop"]);
+
+    assert_eq!(home.run(&["mount", &mnt]).err, "");
+    assert_eq!(describe(&home, "read-only"), "default false");
+    assert_eq!(describe(&home, "upload-rate"), "default none");
 }

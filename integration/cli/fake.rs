@@ -38,7 +38,7 @@ use cellfs_services::history::reports::{
 };
 use cellfs_services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
 use cellfs_services::members::commands::{
-    AdmitCommand, InviteCommand, MemberEntry, MembersCommand, MountTicketCommand, ReconnectCommand,
+    AdmitCommand, InviteCommand, MemberEntry, MembersCommand, ReconnectCommand,
 };
 use cellfs_services::objects::commands::{
     AddCommand, AddResponse, CatalogObject, GetCommand, ListObjectsCommand, ObjectPage, ObjectStat,
@@ -179,7 +179,6 @@ impl FakeNode {
     fn ready_info(&self, dir: Option<PathBuf>) -> ReadyInfo {
         ReadyInfo {
             node: "abc123".to_owned(),
-            join: None,
             url: Some(self.git("read", "cell")),
             dir,
         }
@@ -230,10 +229,6 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
     table.add_blocking(node, |_, what: InviteCommand| {
         Ok(format!("TICKET-{}-{}", what.uses, what.expires_s))
     });
-    table.add_blocking(
-        node,
-        |_, MountTicketCommand| Ok("TICKET-1-86400".to_owned()),
-    );
     table.add_blocking(node, |_, ListTokensCommand| Ok(TokenResponse::default()));
     table.add_blocking(node, |this, what: UrlCommand| {
         let volume = what.volume.map_or_else(|| "cell".to_owned(), String::from);

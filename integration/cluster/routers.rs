@@ -214,8 +214,20 @@ fn advice_names_the_members_own_port_and_the_members_that_are_cut_off() {
     let [server, a, b] = start_homes(&net, &lab, &[]);
     wait_for_path(&a, "n3", |path| path == "forwarded n1");
     let forget = |node: &RunningNode, name| {
-        String::from_utf8_lossy(&node.try_cli(&["node", "forget", name]).stderr).into_owned()
+        String::from_utf8_lossy(&node.try_cli(&["node", "forget", "--yes", name]).stderr)
+            .into_owned()
     };
+    for (node, words) in [
+        (&a, &["node", "forget", "n1"][..]),
+        (&server, &["node", "leave"]),
+    ] {
+        let refused = node.try_cli(words);
+        let said = String::from_utf8_lossy(&refused.stderr);
+        assert!(
+            !refused.status.success() && said.contains("--yes"),
+            "{said}"
+        );
+    }
     let warning = forget(&a, "n1");
     assert!(
         warning.contains("only path to n3 leads through n1"),

@@ -132,6 +132,8 @@ pub struct NodeOptions {
     pub takes_new_identity: bool,
     /// Whether the only member of a cell may move, with its files, into the cell that `join` names.
     pub may_change_cell: bool,
+    /// Whether the node has left out its `join`, because nobody has agreed that the other cell gets its files.
+    pub is_join_withheld: bool,
     /// How clients reach the node over SSH.
     pub ssh: SshOptions,
     /// How members reach the node, and each other through it.
@@ -150,6 +152,8 @@ pub struct NodeOptions {
     pub proxy: ProxyOptions,
     /// The shell command that may refuse a push or an HTTP write.
     pub before_accept: Option<String>,
+    /// The directory in which that command runs.
+    pub before_accept_dir: PathBuf,
     /// The node's display name.
     pub name: String,
     /// Whether writes through the mount are refused.
@@ -223,6 +227,7 @@ impl ConfigLayer {
             (Some(_), None) => return Err(ConfigError::HalfTls("tls-cert", "tls-key")),
             (None, Some(_)) => return Err(ConfigError::HalfTls("tls-key", "tls-cert")),
         };
+        let started_in = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
         Ok(NodeOptions {
             dir: dir.map(|dir| resolve_path("folder", dir)).transpose()?,
             join: self.join.unwrap_or_default(),
@@ -233,6 +238,7 @@ impl ConfigLayer {
             backups,
             takes_new_identity: false,
             may_change_cell: false,
+            is_join_withheld: false,
             checkout: resolve_unless_empty("--checkout", self.checkout)?,
             content_dir: resolve_unless_empty("--content-dir", self.content_dir)?,
             ssh,
@@ -251,6 +257,7 @@ impl ConfigLayer {
             plain_http: self.plain_http.unwrap_or(false),
             proxy,
             before_accept: before_accept(self.before_accept)?,
+            before_accept_dir: started_in.clone(),
             name: node_name(self.name)?,
             read_only: self.read_only.unwrap_or(false) || backups.is_some(),
             mount: mount_options(&self.options)?,
@@ -272,7 +279,7 @@ impl ConfigLayer {
             log: self.log.unwrap_or_else(|| LOG.to_owned()),
             log_format: self.log_format.unwrap_or_default(),
             started_with: std::env::args_os().skip(1).collect(),
-            started_in: std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/")),
+            started_in,
         })
     }
 }

@@ -1,15 +1,16 @@
 //! `cellfs config`: shows each setting of a node with its origin, and stores settings for all later starts.
 
-pub(super) mod exposure;
 pub(super) mod keys;
 pub(super) mod last_start;
 pub(super) mod replaced_flags;
+pub(super) mod restrictions;
 pub(super) mod stored;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use cellfs_base::kernel::RestartMethod;
+use cellfs_base::stop_record::StopRecord;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::lock::StateLock;
 use clap::{Args, Subcommand};
@@ -110,12 +111,20 @@ fn change(state: &Path, changes: &BTreeMap<&str, Vec<String>>) -> CommandResult<
     let is_running = StateLock::is_held(state);
     let is_for_folders = changes.keys().any(|key| keys::FOLDER_KEYS.contains(key));
     let method = (is_running && !is_for_folders).then(|| restart::choose_method(state));
-    // A new start takes the flags that a person types then.
-    if method == Some(RestartMethod::InPlace)
-        && let Some(mut last) = LastStart::read_if_running(state)
-    {
-        changes.keys().for_each(|key| last.replace(key));
-        last.write(state)?;
+    if let Some(mut last) = LastStart::read(state) {
+        // A new start takes the flags that a person types then, and only the restrictions of this one.
+        let is_repeated =
+            method == Some(RestartMethod::InPlace) && LastStart::read_if_running(state).is_some();
+        let mut is_changed = false;
+        for key in changes.keys() {
+            if is_repeated || last.has_restricting_flag(key) {
+                is_changed |= last.replace(key);
+            }
+        }
+        if is_changed {
+            StopRecord::leave_out(state, Path::new(last_start::FILE_NAME))?;
+            last.write(state)?;
+        }
     }
 
     let last = LastStart::read(state);

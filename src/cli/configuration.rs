@@ -32,6 +32,15 @@ pub(super) struct NodeArgs {
     /// Join with a new key, and keep the files: for a cloned machine, or one that was removed from the cell
     #[arg(long, help_heading = JOINING)]
     pub(super) new_identity: bool,
+    /// Join without asking, although the other cell gets all files of this node, with their history
+    #[arg(long, help_heading = JOINING)]
+    pub(super) bring_files: bool,
+    /// Leave out the join, to which nobody has agreed
+    #[arg(long, hide = true)]
+    pub(super) withhold_join: bool,
+    /// Run the command of --before-accept in this directory, as the start that had the flag first
+    #[arg(long, hide = true, value_name = "DIR")]
+    before_accept_dir: Option<PathBuf>,
 }
 
 /// The settings of all sources.
@@ -78,7 +87,15 @@ impl NodeArgs {
         let stored = StoredSettings::of(&state).read().map_err(to_usage_error)?;
         let all = source.over(&stored);
         let names_volume = all.volume.is_some();
-        let options = all.options(dir).map_err(to_usage_error)?;
+        let mut options = all.options(dir).map_err(to_usage_error)?;
+        // A restart repeats the directory, also after `cellfs config` has replaced the flag.
+        if let (Some(dir), Some(_)) = (&self.before_accept_dir, &flags.before_accept) {
+            options.before_accept_dir.clone_from(dir);
+        }
+        if self.withhold_join {
+            options.is_join_withheld = !options.join.is_empty();
+            options.join.clear();
+        }
         Ok(StartSettings {
             names_volume,
             given: start_only::describe_given(&source, &options),

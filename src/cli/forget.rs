@@ -1,7 +1,5 @@
 //! The command `cellfs node forget`, and its report on what a node leaves behind.
 
-use std::io::{self, IsTerminal};
-
 use cellfs_control::failure::CommandResult;
 use cellfs_services::handover::forget::{ForgetNodesCommand, ForgetReport};
 use cellfs_services::members::commands::MemberEntry;
@@ -16,7 +14,7 @@ pub(super) struct ForgetArgs {
     /// The id, id prefix or name of each node
     #[arg(value_name = "NODE", required = true)]
     nodes: Vec<String>,
-    /// Also revoke the tickets that it has used, remove its mirrors and replace the secret; waits for no voter
+    /// Also remove its mirrors and replace the secret; does not ask, and waits for no voter
     #[arg(long)]
     stolen: bool,
     /// Take back a member that the removed node has itself removed
@@ -32,7 +30,7 @@ pub(super) struct ForgetArgs {
     show: OutputArgs,
 }
 
-/// Removes other nodes. On a terminal, asks first if content or a path is lost with them.
+/// Removes other nodes. Needs a confirmation if content or a path is lost with them.
 pub(super) fn run(args: ForgetArgs) -> CommandResult<()> {
     let state = &args.show.state;
     let mut loses_something = false;
@@ -41,8 +39,12 @@ pub(super) fn run(args: ForgetArgs) -> CommandResult<()> {
         loses_something |= print_cut_off(state, Some(node.clone()))?;
     }
     // A stolen machine is lost in any case.
-    if loses_something && !args.yes && !args.stolen && io::stdin().is_terminal() {
-        require_yes("Forget the node anyway?", "the node is still a member")?;
+    if loses_something && !args.yes && !args.stolen {
+        require_yes(
+            "Forget the node anyway?",
+            "the node is still a member",
+            "--yes",
+        )?;
     }
 
     let command = ForgetNodesCommand {

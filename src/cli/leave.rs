@@ -1,6 +1,5 @@
 //! The command `leave`, the progress of a handover, which `drain` shows too, and the losses, which `forget` shows too.
 
-use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
@@ -26,8 +25,12 @@ use super::umount::{pin_state, stop_node};
 /// The time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Asks a question on the terminal, and fails unless the answer is yes.
-pub(super) fn require_yes(question: &str, otherwise: &str) -> CommandResult<()> {
+/// Asks a question on the terminal, and fails unless the answer is yes. Without a terminal, names the flag that answers it.
+pub(super) fn require_yes(question: &str, otherwise: &str, flag: &str) -> CommandResult<()> {
+    if !can_ask() {
+        let what = format!("there is no terminal to confirm on; {otherwise}");
+        return Err(CommandError::failed(what).hint(format!("to go on anyway, add {flag}")));
+    }
     if confirm(question) {
         Ok(())
     } else {
@@ -139,6 +142,9 @@ pub(super) struct LeaveArgs {
     /// First turn each mounted folder into plain files, and leave only if that succeeds
     #[arg(long)]
     export: bool,
+    /// Do not ask if other members lose their only path to each other, or if --export leaves out a volume
+    #[arg(short, long)]
+    yes: bool,
     /// Print the result of --export as JSON
     #[arg(long, requires = "export")]
     json: bool,
@@ -175,10 +181,11 @@ fn choose_export(args: &LeaveArgs, state: &Path) -> CommandResult<Option<NodeExp
             return Ok(None);
         }
     }
-    if !plan.omissions.is_empty() && can_ask() {
+    if !plan.omissions.is_empty() && !args.yes {
         require_yes(
             "Leave without the files of unmounted volumes?",
             "this node is still a member",
+            "--yes",
         )?;
     }
     Ok(Some(plan))
@@ -196,15 +203,15 @@ pub(super) fn leave(args: &LeaveArgs) -> CommandResult<()> {
     // A node that was forgotten lists only the others as members.
     let own = state.call(&StatusCommand)?.node;
     let is_last = current.map(|member| &member.node).eq([&own]);
-    if is_last && !force && io::stdin().is_terminal() {
+    if is_last && !force && can_ask() {
         let question = format!("Warning: {LAST_MEMBER}.\nEnd the cell?");
-        require_yes(&question, "this node is still a member")?;
+        require_yes(&question, "this node is still a member", "--force")?;
         force = true;
     }
     // A node that is no member, or is broken, must still be able to go.
     let cuts_off = print_cut_off(state, None).unwrap_or(false);
-    if cuts_off && !force && io::stdin().is_terminal() {
-        require_yes("Leave anyway?", "this node is still a member")?;
+    if cuts_off && !force && !args.yes {
+        require_yes("Leave anyway?", "this node is still a member", "--yes")?;
     }
     if force
         && !is_last

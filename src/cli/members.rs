@@ -1,7 +1,7 @@
 //! The commands `invite`, `node list`, `node tickets` and `node admit`.
 
 use std::io::{self, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use cellfs_base::{duration, named_cells};
 use cellfs_control::client::ControlClient;
@@ -17,6 +17,7 @@ use super::args::{OutputArgs, StateArgs};
 use super::output::{
     TextTable, format_time, note_names, print_json_list, print_line, print_note, short_id,
 };
+use super::paths::{lexical, quoted};
 use super::volume_paths::require_folder;
 
 pub(super) fn list(args: &OutputArgs) -> CommandResult<()> {
@@ -52,7 +53,7 @@ pub(super) fn list(args: &OutputArgs) -> CommandResult<()> {
 
 #[derive(Debug, Args)]
 pub(super) struct InviteArgs {
-    /// A folder of the cell to invite into; the ticket opens all folders of that cell
+    /// The folder to share; refused if its cell has anything else, because a ticket opens the whole cell
     #[arg(value_name = "FOLDER")]
     path: Option<PathBuf>,
     /// How many nodes may join with the ticket
@@ -82,7 +83,7 @@ pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
     })?;
     let mut client = args.state.connect()?;
     if let Some(path) = &args.path {
-        require_folder(&mut client, path)?;
+        refuse_wider_ticket(&mut client, path)?;
     }
     let state = args.state.dir();
     let role = match args.role {
@@ -115,11 +116,44 @@ pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
     Ok(())
 }
 
+/// Fails unless `path` shows all that a ticket of its cell opens.
+fn refuse_wider_ticket(client: &mut ControlClient, path: &Path) -> CommandResult<()> {
+    let (volume, inner) = require_folder(client, path)?;
+    let is_named = |name: &str| {
+        volume
+            .as_ref()
+            .is_some_and(|volume| volume.as_str() == name)
+    };
+    let mut others = client.call(&ListVolumesCommand)?;
+    others.retain(|other| !other.removed && !is_named(&other.name));
+
+    let mut excess = Vec::new();
+    if !inner.is_root() {
+        excess.push("the rest of its folder".to_owned());
+    }
+    excess.extend(
+        others
+            .iter()
+            .map(|other| format!("the volume {}", other.shown_name())),
+    );
+    if excess.is_empty() {
+        return Ok(());
+    }
+
+    let what = format!(
+        "a ticket would open more than {}: also {}",
+        quoted(&lexical(path)),
+        excess.join(", ")
+    );
+    Err(CommandError::refused(what).hint(
+        "to share only this, copy it to a directory DIR outside your folders, and run \
+         `cellfs mount DIR --adopt --cell NAME` and `cellfs invite --cell NAME`. \
+         For a machine that may have everything, run `cellfs invite` without a path",
+    ))
+}
+
 /// Says which folders a new member gets, and what it may do.
-pub(super) fn describe_opening(
-    client: &mut ControlClient,
-    role: MemberRole,
-) -> CommandResult<String> {
+fn describe_opening(client: &mut ControlClient, role: MemberRole) -> CommandResult<String> {
     let volumes = client.call(&ListVolumesCommand)?;
     let mounts = client.call(&StatusCommand)?.mounts;
     Ok(describe_admission(role, &volumes, &mounts))

@@ -27,7 +27,7 @@ use cellfs_interfaces::http;
 use cellfs_services::backups::refuse_start_in_backup;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::lifecycle::AttachCommand;
-use cellfs_services::members::commands::{MemberRole, MountTicketCommand, ReconnectCommand};
+use cellfs_services::members::commands::ReconnectCommand;
 use cellfs_services::members::identity_mark;
 use cellfs_services::members::join_target::JoinTarget;
 use cellfs_services::volumes::commands::{DefaultBranchCommand, ListVolumesCommand};
@@ -40,7 +40,6 @@ pub(super) use self::remount::list_former_flags;
 use super::adopt::{AdoptingFolder, AdoptionTerms, AdoptionWish};
 use super::args::StateArgs;
 use super::configuration::{NodeArgs, StartSettings};
-use super::members::describe_opening;
 use super::output::{print_note, print_raw};
 use super::start_flags::{RememberedFlags, refuse_ignored};
 use super::startup_screen::{StartupScreen, print_ready_info};
@@ -82,7 +81,7 @@ impl ProcessContext<'_> {
     }
 }
 
-/// Who runs a command. Only a user gets the result of a start, which has a ticket and a token.
+/// Who runs a command. Only a user gets the result of a start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CommandCaller {
     User,
@@ -144,8 +143,9 @@ fn plan_and_start(
     };
     // These processes repeat a command line that has the results of a plan already.
     let is_planned = args.detached || takes_over() || std::env::var_os(CHECKS_SETTINGS).is_some();
-    if !is_planned && !mount_point::is_remount(mount) {
-        plan.settle(&mut args, dir.clone(), mount, process)?;
+    let mut mount = mount.to_vec();
+    if !is_planned && !mount_point::is_remount(&mount) {
+        plan.settle(&mut args, dir.clone(), &mut mount, process)?;
     }
 
     let mut words = process.args.to_vec();
@@ -154,7 +154,7 @@ fn plan_and_start(
         args: &words,
         ..process
     };
-    start(&args, dir, mount, &plan, process)
+    start(&args, dir, &mount, &plan, process)
 }
 
 /// Removes tickets and tokens from a failure, which may quote a misplaced argument.
@@ -246,7 +246,7 @@ fn start(
             return Err(state_in_use(&options));
         }
         logging::start(&options)?;
-        let screen = StartupScreen::for_foreground_node();
+        let screen = StartupScreen::new();
         let screen = match folder {
             Some(folder) => {
                 remembered.store_when_ready(folder.follow_start(screen, process.respawn)?)
@@ -448,26 +448,13 @@ fn attach_to_running(
             "the folder is incomplete, because this node has not received its volume yet; see: cellfs status",
         );
     }
-    report_ready(ready, &options.state, process.caller)
+    report_ready(&ready, process.caller)
 }
 
-/// Prints the result of a start. Only a script gets a ticket, and only from an administrator of a cell without a name.
-fn report_ready(mut ready: ReadyInfo, state: &Path, caller: CommandCaller) -> CommandResult<()> {
-    if caller != CommandCaller::User {
-        return Ok(());
-    }
-    let mut opening = None;
-    if !io::stdout().is_terminal()
-        && let Ok(mut client) = ControlClient::connect(state)
-    {
-        ready.join = client.call(&MountTicketCommand).ok();
-        if ready.join.is_some() {
-            opening = describe_opening(&mut client, MemberRole::Admin).ok();
-        }
-    }
-    print_ready_info(&ready)?;
-    if let Some(opening) = opening {
-        print_note(format!("The line `join` is an invitation. {opening}"));
+/// Prints the result of a start.
+fn report_ready(ready: &ReadyInfo, caller: CommandCaller) -> CommandResult<()> {
+    if caller == CommandCaller::User {
+        print_ready_info(ready)?;
     }
     Ok(())
 }

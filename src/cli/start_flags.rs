@@ -12,7 +12,6 @@ use cellfs_control::restart::takes_over;
 use cellfs_services::health::commands::StartSettingsCommand;
 use clap::ArgMatches;
 
-use super::config::exposure::NodeExposure;
 use super::config::last_start::{LastStart, SettingSources, list_values};
 use super::config::stored::StoredSettings;
 
@@ -25,8 +24,7 @@ pub(super) struct RememberedFlags {
     state: PathBuf,
     /// The new values of the remembered flags.
     changes: BTreeMap<&'static str, Vec<String>>,
-    /// The record, and the warning if the start is more open than the last one.
-    start: Option<(LastStart, Option<String>)>,
+    start: Option<LastStart>,
 }
 
 impl RememberedFlags {
@@ -58,10 +56,7 @@ impl RememberedFlags {
         options: &NodeOptions,
     ) -> CommandResult<()> {
         let sources = SettingSources::of_command_line(matches).with_files(&self.state)?;
-        let last = LastStart::read(&self.state).map(|last| last.exposure);
-        let exposure = NodeExposure::of(options, last.as_ref());
-        let warning = last.and_then(|last| exposure.compare_with(&last));
-        self.start = Some((LastStart::new(sources, exposure), warning));
+        self.start = Some(LastStart::new(sources, &options.before_accept_dir));
         Ok(())
     }
 
@@ -82,11 +77,12 @@ impl RememberedFlags {
                 error.what
             ));
         }
-        if let Some((start, warning)) = &self.start {
-            notes.extend(warning.clone());
-            if let Err(error) = start.write(&self.state) {
-                tracing::warn!(%error, "cannot record the settings of this start");
-            }
+        if let Some(start) = &self.start
+            && let Err(error) = start.write(&self.state)
+        {
+            notes.push(format!(
+                "the next start will not keep the restrictions of this one, which cannot be recorded: {error}"
+            ));
         }
         notes
     }

@@ -5,15 +5,13 @@ use std::io::{self, IsTerminal};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use cellfs_base::config::VOLUME;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::sync::lock;
 use cellfs_control::failure::CommandResult;
 use cellfs_control::readiness::{ReadyInfo, StartupEvent, StartupListener, SyncProgress};
 
 use super::cells::hints;
-use super::output::{Tone, confirm, or_text, print_line, print_note, print_raw};
-use super::paths::quoted;
+use super::output::{Tone, confirm, print_line, print_note, print_raw};
 use super::progress_line::ProgressLine;
 use super::service::has_systemd;
 
@@ -23,8 +21,6 @@ const RATE_WINDOW: Duration = Duration::from_secs(4);
 /// Shows startup events to the user. Draws progress only on a terminal.
 #[derive(Debug)]
 pub(super) struct StartupScreen {
-    /// Whether the output goes to a log, which other people may read and which is kept for long.
-    is_logged: bool,
     line: Mutex<ProgressLine>,
     meter: Mutex<RateMeter>,
 }
@@ -59,16 +55,8 @@ impl RateMeter {
 impl StartupScreen {
     pub(super) fn new() -> Self {
         Self {
-            is_logged: false,
             line: Mutex::new(ProgressLine::new(Duration::MAX)),
             meter: Mutex::default(),
-        }
-    }
-
-    pub(super) fn for_foreground_node() -> Self {
-        Self {
-            is_logged: !io::stdout().is_terminal(),
-            ..Self::new()
         }
     }
 
@@ -103,12 +91,6 @@ impl StartupListener for StartupScreen {
         self.clear();
         match event {
             StartupEvent::Note { text } => print_note(text),
-            StartupEvent::Ready(ready) if self.is_logged => {
-                print_note(
-                    "this output is no terminal, so it has no ticket and no token; `cellfs invite` and `cellfs volume url` print them",
-                );
-                _ = print_ready_info(&remove_secrets(ready));
-            }
             StartupEvent::Ready(ready) => _ = print_ready_info(ready),
             // The command prints a failure on exit.
             _ => {}
@@ -133,16 +115,9 @@ impl StartupListener for StartupScreen {
     }
 }
 
-fn remove_secrets(ready: &ReadyInfo) -> ReadyInfo {
-    let remove_credentials = |url: &str| {
-        let (scheme, rest) = url.split_once("://")?;
-        Some(format!("{scheme}://{}", rest.rsplit('@').next()?))
-    };
-    ReadyInfo {
-        join: None,
-        url: ready.url.as_deref().and_then(remove_credentials),
-        ..ready.clone()
-    }
+fn remove_credentials(url: &str) -> Option<String> {
+    let (scheme, rest) = url.split_once("://")?;
+    Some(format!("{scheme}://{}", rest.rsplit('@').next()?))
 }
 
 fn find_volume(ready: &ReadyInfo) -> Option<&str> {
@@ -154,33 +129,15 @@ fn find_volume(ready: &ReadyInfo) -> Option<&str> {
         .strip_suffix(".git")
 }
 
-/// Returns the command with which another machine gets the same folder.
-fn describe_join(ready: &ReadyInfo) -> Option<String> {
-    let dir = or_text(ready.dir.as_deref().map(quoted), "DIR");
-    let flag = or_text(
-        find_volume(ready)
-            .filter(|name| *name != VOLUME)
-            .map(|name| format!(" --volume {name}")),
-        "",
-    );
-    Some(format!(
-        "cellfs mount {dir}{flag} --join {}",
-        ready.join.as_ref()?
-    ))
-}
-
-/// Says on a terminal what has happened and what to do next, without any secret. Scripts get labelled lines: the node id, the
-/// join command and, last, the git URL.
+/// Says on a terminal what has happened and what to do next. Scripts get labelled lines: the node id and, last, the git URL.
+/// Neither gets a secret, because the output of a start ends in logs.
 pub(super) fn print_ready_info(ready: &ReadyInfo) -> CommandResult<()> {
     if !io::stdout().is_terminal() {
         print_line(format!("node {}", ready.node))?;
-        describe_join(ready)
-            .iter()
-            .try_for_each(|ticket| print_raw(format!("join {ticket}")))?;
-        return ready
-            .url
-            .iter()
-            .try_for_each(|url| print_line(format!("git {url}")));
+        if let Some(url) = ready.url.as_deref().and_then(remove_credentials) {
+            print_line(format!("git {url}"))?;
+        }
+        return Ok(());
     }
     match (&ready.dir, find_volume(ready)) {
         (Some(dir), Some(volume)) => {

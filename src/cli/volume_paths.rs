@@ -94,13 +94,16 @@ fn refuse_other_node(path: &Path, mounts: &[MountStatus]) -> CommandResult<()> {
     }
 }
 
-/// Fails unless a path lies in a folder of the node. It is for a command whose path only chooses the cell.
-pub(super) fn require_folder(client: &mut ControlClient, path: &Path) -> CommandResult<()> {
+/// Fails unless a path lies in a folder of the node. Returns its volume, and the path from the root.
+pub(super) fn require_folder(
+    client: &mut ControlClient,
+    path: &Path,
+) -> CommandResult<(Option<VolumeName>, VolumePath)> {
     let mounts = client.call(&StatusCommand)?.mounts;
     let real = follow_folder_link(path);
     refuse_other_node(&real, &mounts)?;
-    if in_volume(&real, &mounts).is_ok() {
-        return Ok(());
+    if let Ok(found) = in_volume(&real, &mounts) {
+        return Ok(found);
     }
     let what = format!("{} is in no mounted folder", quoted(&lexical(path)));
     Err(CommandError::failed(what).hint(

@@ -44,9 +44,6 @@ pub struct SyncProgress {
 pub struct ReadyInfo {
     /// The node's id.
     pub node: String,
-    /// A ticket for the next node.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub join: Option<String>,
     /// The volume's git URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub url: Option<String>,

@@ -36,7 +36,6 @@ impl NodeInner {
     pub(super) fn ready_info(&self, dir: Option<PathBuf>, volume: &VolumeName) -> ReadyInfo {
         ReadyInfo {
             node: self.cell.members.id().to_string(),
-            join: None,
             url: self.cell.tokens.read_url(volume, None).ok(),
             dir,
         }

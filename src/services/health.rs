@@ -312,6 +312,8 @@ impl HealthService {
         reasons.extend(refused.map(|why| reason(Yellow, "changes-refused", why)));
         let clones = self.members.describe_clones().into_iter();
         reasons.extend(clones.map(|why| reason(Yellow, "identity-cloned", why)));
+        let withheld = self.members.describe_withheld_join();
+        reasons.extend(withheld.map(|why| reason(Yellow, "join-withheld", why)));
         if peers.is_paused() {
             reasons.push(reason(Yellow, "paused", PAUSE_WARNING.to_owned()));
             return reasons;

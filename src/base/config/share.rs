@@ -44,10 +44,13 @@ pub fn parse_weight(text: &str) -> Result<u64, &'static str> {
     }
 }
 
-fn parse_rate(text: &str) -> Result<u64, &'static str> {
+fn parse_rate(text: &str) -> Result<Option<u64>, &'static str> {
+    if text.trim().eq_ignore_ascii_case("none") {
+        return Ok(None);
+    }
     match size::parse(text.trim().trim_end_matches("/s"))? {
-        ..1024 => Err("a rate is at least 1K per second, such as 50M; omit it for no limit"),
-        bytes => Ok(bytes),
+        ..1024 => Err("a rate is none, or at least 1K per second, such as 50M"),
+        bytes => Ok(Some(bytes)),
     }
 }
 
@@ -57,7 +60,8 @@ impl ShareOptions {
             zone: parse_option("--zone", &layer.zone, parse_zone)?,
             weight: parse_option("--weight", &layer.weight, parse_weight)?,
             disk_reserve: parse_option("--disk-reserve", &layer.disk_reserve, size::parse)?,
-            rebalance_rate: parse_option("--rebalance-rate", &layer.rebalance_rate, parse_rate)?,
+            rebalance_rate: parse_option("--rebalance-rate", &layer.rebalance_rate, parse_rate)?
+                .flatten(),
         })
     }
 }

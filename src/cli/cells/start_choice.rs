@@ -91,6 +91,12 @@ impl JoinGoal {
 }
 
 impl LocalNode {
+    pub(in crate::cli) fn is_member(&self) -> bool {
+        self.standing
+            .membership()
+            .is_some_and(|cell| cell.is_member)
+    }
+
     pub(in crate::cli) fn has_company(&self) -> bool {
         match &self.standing {
             NodeStanding::InCell(cell) => cell.is_member && !cell.others.is_empty(),

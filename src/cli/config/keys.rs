@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use cellfs_base::config::paths::expand_home;
 use cellfs_base::config::{SECRET_KEYS, list_keys, nearest_key};
 use cellfs_control::failure::{CommandError, CommandResult};
+use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, Args};
 
 use super::last_start::SettingValue;
@@ -59,6 +60,12 @@ impl SettingKey {
             matches.try_get_raw(self.flag.get_id().as_str()),
             Ok(Some(_))
         )
+    }
+
+    /// Returns whether a command line itself has the flag.
+    pub(super) fn is_typed(&self, matches: &clap::ArgMatches) -> bool {
+        self.is_given(matches)
+            && matches.value_source(self.flag.get_id().as_str()) == Some(ValueSource::CommandLine)
     }
 
     /// Returns whether the value must not be shown or recorded.

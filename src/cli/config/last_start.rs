@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use cellfs_base::config::SECRET_KEYS;
@@ -16,8 +17,8 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
 use serde::{Deserialize, Serialize};
 
-use super::exposure::NodeExposure;
-use super::keys::{FOLDER_KEYS, SettingKey};
+use super::keys::SettingKey;
+use super::restrictions::is_restricting;
 use super::stored::{StoredSettings, read_table};
 use crate::cli::configuration::NodeArgs;
 
@@ -28,7 +29,20 @@ const JOINING_KEYS: [&str; 5] = ["state", "join", "join-timeout", "token", "disc
 /// this name.
 const WORKING_DIR_KEY: &str = "working directory";
 
-const FILE_NAME: &str = "last-start";
+/// The entry of a record's settings that has the directory in which the flag `--before-accept` runs its command.
+const CHECK_DIR_KEY: &str = "directory of before-accept";
+
+/// The end of a record, by which releases up to 0.4.0 compared two starts. Nothing reads it, but their records must open.
+type FormerExposure = (
+    SocketAddr,
+    Option<SocketAddr>,
+    Option<bool>,
+    Option<u64>,
+    Option<u64>,
+    Vec<String>,
+);
+
+pub(super) const FILE_NAME: &str = "last-start";
 const FILE_FORMAT: StateFormat = StateFormat::new(format::LAST_START);
 
 /// Where a value comes from. An earlier variant takes precedence.
@@ -102,7 +116,8 @@ impl SettingSources {
         sources
     }
 
-    /// Returns the settings of the next restart of a running node, or else those of a start from this shell.
+    /// Returns the settings of the next restart of a running node, or else those of a start from this shell, with the
+    /// restrictions that it keeps.
     pub(super) fn read(state: &Path, running: Option<&LastStart>) -> CommandResult<Self> {
         let sources = if let Some(start) = running {
             let mut settings = start.settings.clone();
@@ -114,9 +129,15 @@ impl SettingSources {
         } else {
             let matches =
                 NodeArgs::augment_args(clap::Command::new("serve")).try_get_matches_from(["serve"]);
-            matches
+            let mut sources = matches
                 .map(|matches| Self::of_command_line(&matches))
-                .unwrap_or_default()
+                .unwrap_or_default();
+            if let Some(last) = LastStart::read(state) {
+                let mut kept = last.settings.clone();
+                kept.retain(|key, _| key != "options" && last.has_restricting_flag(key));
+                sources.settings.extend(kept);
+            }
+            sources
         };
         sources.with_files(state)
     }
@@ -167,17 +188,18 @@ pub(in crate::cli) struct LastStart {
     pub(in crate::cli) file: Option<PathBuf>,
     /// The settings that did not have their defaults.
     pub(in crate::cli) settings: BTreeMap<String, SettingValue>,
-    pub(in crate::cli) exposure: NodeExposure,
+    unused: FormerExposure,
 }
 
 impl LastStart {
-    /// Describes the start of this process.
-    pub(in crate::cli) fn new(sources: SettingSources, exposure: NodeExposure) -> Self {
+    /// Describes the start of this process, whose command of `--before-accept` runs in `check_dir`.
+    pub(in crate::cli) fn new(sources: SettingSources, check_dir: &Path) -> Self {
+        let no_address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
         let mut start = Self {
             pid: std::process::id(),
             file: sources.file,
             settings: sources.settings,
-            exposure,
+            unused: (no_address, None, None, None, None, Vec::new()),
         };
         if start
             .list_named_paths()
@@ -185,23 +207,50 @@ impl LastStart {
             .any(|path| path.is_relative())
             && let Ok(dir) = std::env::current_dir()
         {
-            let values = vec![dir.display().to_string()];
-            let origin = SettingOrigin::File;
-            let setting = SettingValue { values, origin };
-            start.settings.insert(WORKING_DIR_KEY.to_owned(), setting);
+            start.add_dir(WORKING_DIR_KEY, &dir);
+        }
+        if start.has_restricting_flag("before-accept") {
+            start.add_dir(CHECK_DIR_KEY, check_dir);
         }
         start
     }
 
+    fn add_dir(&mut self, key: &str, dir: &Path) {
+        let values = vec![dir.display().to_string()];
+        let origin = SettingOrigin::File;
+        let setting = SettingValue { values, origin };
+        self.settings.insert(key.to_owned(), setting);
+    }
+
+    fn find_dir(&self, key: &str) -> Option<PathBuf> {
+        self.settings.get(key)?.values.first().map(PathBuf::from)
+    }
+
     /// Returns the directory at which the relative ones of [`Self::list_named_paths`] start.
     pub(in crate::cli) fn working_dir(&self) -> Option<PathBuf> {
-        let setting = self.settings.get(WORKING_DIR_KEY)?;
-        setting.values.first().map(PathBuf::from)
+        self.find_dir(WORKING_DIR_KEY)
+    }
+
+    /// Returns the directory in which the flag `--before-accept` ran its command. Releases up to 0.4.0 did not record it.
+    pub(in crate::cli) fn check_dir(&self) -> Option<PathBuf> {
+        self.find_dir(CHECK_DIR_KEY).or_else(|| self.working_dir())
+    }
+
+    /// Returns whether a key had a flag that later starts keep.
+    pub(in crate::cli) fn has_restricting_flag(&self, key: &str) -> bool {
+        self.settings.get(key).is_some_and(|setting| {
+            setting.origin == SettingOrigin::Flag && is_restricting(key, &setting.values)
+        })
+    }
+
+    /// Returns `None` if the record is missing.
+    pub(in crate::cli) fn try_read(state: &Path) -> io::Result<Option<Self>> {
+        FILE_FORMAT.read(&state.join(FILE_NAME))
     }
 
     /// Returns `None` if the record is missing or damaged.
     pub(in crate::cli) fn read(state: &Path) -> Option<Self> {
-        FILE_FORMAT.read(&state.join(FILE_NAME)).ok()?
+        Self::try_read(state).ok()?
     }
 
     /// Returns the record if it describes the node that runs now.
@@ -217,14 +266,16 @@ impl LastStart {
     }
 
     /// Marks a flag or a variable as replaced by `cellfs config`. The values stay, because the node still runs with them.
-    pub(super) fn replace(&mut self, key: &str) {
-        let is_repeated = !FOLDER_KEYS.contains(&key) && !JOINING_KEYS.contains(&key);
-        if let Some(setting) = self.settings.get_mut(key)
-            && is_repeated
-            && setting.origin < SettingOrigin::File
-        {
+    /// Returns whether the key had either.
+    pub(super) fn replace(&mut self, key: &str) -> bool {
+        let Some(setting) = self.settings.get_mut(key) else {
+            return false;
+        };
+        let is_replaced = !JOINING_KEYS.contains(&key) && setting.origin < SettingOrigin::File;
+        if is_replaced {
             setting.origin = SettingOrigin::Default;
         }
+        is_replaced
     }
 
     /// Returns whether [`Self::replace`] has marked a key. A start records no defaults, so that origin serves as the mark.
@@ -261,6 +312,7 @@ impl LastStart {
     }
 
     pub(in crate::cli) fn write(&self, state: &Path) -> io::Result<()> {
-        FILE_FORMAT.write_unsynced(&state.join(FILE_NAME), self)
+        // The restrictions must outlast a power failure.
+        FILE_FORMAT.write(&state.join(FILE_NAME), self)
     }
 }

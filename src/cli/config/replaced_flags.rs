@@ -1,7 +1,8 @@
 //! Lets `cellfs config` replace a flag or a variable of the running node.
 //!
 //! A restart repeats the node's command line, whose flags would outrank the stored settings. A change therefore marks its
-//! keys in the record of the last start, and the restart leaves out their flags. A new start knows nothing of the marks.
+//! keys in the record of the last start, and the restart leaves out their flags. A new start does not keep a marked
+//! restriction.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -9,7 +10,7 @@ use std::process::Command;
 
 use cellfs_base::config::NodeOptions;
 
-use super::keys::{SettingKey, has_name};
+use super::keys::{FOLDER_KEYS, SettingKey, has_name};
 use super::last_start::LastStart;
 
 /// Returns a command line without a flag and its values.
@@ -41,7 +42,8 @@ pub(crate) fn repeat_start(program: &Path, options: &NodeOptions) -> Command {
     let mut command = Command::new(program);
     let mut words = options.started_with.clone();
     let start = LastStart::read(&options.state).filter(LastStart::is_of_this_process);
-    for key in SettingKey::list() {
+    // A restart does not mount the folders again.
+    for key in SettingKey::list().filter(|key| !FOLDER_KEYS.contains(&key.name)) {
         if start
             .as_ref()
             .is_some_and(|start| start.is_replaced(key.name))

@@ -147,7 +147,7 @@ impl ServicePlan {
             None => format!("ExecStart={program} serve -f {state}{config}"),
         });
 
-        // As the mount helper, the program prints no ticket. One folder that fails must not stop the others.
+        // One folder that fails must not stop the others.
         lines.push(format!(
             "Environment={}",
             quote([OsStr::new("CELLFS_STATE"), self.state.as_os_str()].join(OsStr::new("=")))

@@ -45,6 +45,14 @@ pub(super) fn spawn_background(
     }
     if !options.join.is_empty() {
         command.env("CELLFS_JOIN", options.join.join(","));
+    } else if let Some(join) = args
+        .flags
+        .join
+        .as_ref()
+        .filter(|_| options.is_join_withheld)
+    {
+        // The node is yellow only as long as it has the setting.
+        command.env("CELLFS_JOIN", join.join(","));
     }
     if options.may_change_cell {
         command.env(MAY_CHANGE_CELL, "1");
@@ -60,7 +68,7 @@ pub(super) fn spawn_background(
         if let StartupEvent::Ready(ready) = event {
             screen.clear();
             // The node runs, whether or not anybody reads the result.
-            let _ = report_ready(ready, &options.state, process.caller);
+            let _ = report_ready(&ready, process.caller);
             return Ok(());
         }
         screen.notify(&event);
@@ -99,7 +107,7 @@ fn child_args(args: &[OsString]) -> Vec<OsString> {
             None if is_secret(&text) => _ = words.next(),
             Some((flag, _)) if is_secret(flag) => {}
             // The flag is the command's own, and a restart must not repeat it.
-            None if text == "--move-originals" => {}
+            None if text == "--move-originals" || text == "--bring-files" => {}
             _ => copy.push(word.clone()),
         }
     }

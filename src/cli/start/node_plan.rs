@@ -6,6 +6,7 @@ use cellfs_base::config::paths::default_state;
 use cellfs_base::config::{ConfigLayer, NodeOptions};
 use cellfs_base::named_cells::{self, DEFAULT_CELL};
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::members::WITHHELD_JOIN;
 use cellfs_services::members::join_target::JoinTarget;
 use cellfs_services::members::standing::{NodeStanding, identify_hosts, list_used_volumes};
 
@@ -25,6 +26,8 @@ pub(super) struct NodePlan {
     /// The named cell, if the command line does not have it already.
     pub(super) cell: Option<String>,
     pub(super) may_change_cell: bool,
+    /// Whether the node starts in its own cell, because nobody can agree to the move.
+    pub(super) withholds_join: bool,
 }
 
 fn inspect(state: &Path) -> LocalNode {
@@ -95,8 +98,12 @@ fn find_owner(dir: Option<&Path>) -> CommandResult<Option<LocalCell>> {
         .and_then(|folder| folder.cell))
 }
 
-/// Chooses the node for a folder on the canonical path `dir`, or for no folder.
-pub(super) fn plan_node(args: &NodeArgs, dir: Option<&Path>) -> CommandResult<NodePlan> {
+/// Chooses the node for a folder on the canonical path `dir`, or for no folder. A service starts even if it may not join.
+pub(super) fn plan_node(
+    args: &NodeArgs,
+    dir: Option<&Path>,
+    is_service: bool,
+) -> CommandResult<NodePlan> {
     let mut source = args.read_sources(&[])?;
     let is_explicit = source.state.is_some();
     let is_by_state = is_explicit && args.state.cell.is_none();
@@ -124,6 +131,17 @@ pub(super) fn plan_node(args: &NodeArgs, dir: Option<&Path>) -> CommandResult<No
         state = None;
     }
     if source.join.is_none() {
+        // A member ignores `--discover`. Any other node takes its files into the cell that it finds.
+        if let Some(node) = state
+            .as_deref()
+            .filter(|_| source.discover == Some(true))
+            .map(inspect)
+            && !node.is_member()
+            && node.standing != NodeStanding::Unreadable
+            && !args.bring_files
+        {
+            confirm_move(&node.state)?;
+        }
         return Ok(plan_use(state.as_deref(), is_explicit));
     }
 
@@ -148,11 +166,19 @@ pub(super) fn plan_node(args: &NodeArgs, dir: Option<&Path>) -> CommandResult<No
     match choose_start(request, default, named) {
         StartChoice::Use(node) => Ok(plan_use(Some(&node.state), is_explicit)),
         StartChoice::Move(node) => {
-            confirm_move(&node.state)?;
-            Ok(NodePlan {
-                may_change_cell: true,
-                ..plan_use(Some(&node.state), is_explicit)
-            })
+            let mut plan = plan_use(Some(&node.state), is_explicit);
+            // Only a member has a cell to stay in.
+            let can_stay = is_service && node.is_member() && !args.new_identity;
+            if args.bring_files {
+                plan.may_change_cell = true;
+            } else if can_stay && !can_ask() && !list_used_volumes(&node.state).is_empty() {
+                print_note(format!("Warning: {WITHHELD_JOIN}"));
+                plan.withholds_join = true;
+            } else {
+                confirm_move(&node.state)?;
+                plan.may_change_cell = true;
+            }
+            Ok(plan)
         }
         StartChoice::NewCell => Ok(plan_use(Some(&new_cell::choose_name(dir).state), false)),
         StartChoice::RefuseAsDefault => Err(CommandError::usage(
@@ -169,7 +195,7 @@ fn plan_use(state: Option<&Path>, is_explicit: bool) -> NodePlan {
         .filter(|_| !is_explicit);
     NodePlan {
         cell: name.map(str::to_owned),
-        may_change_cell: false,
+        ..NodePlan::default()
     }
 }
 
@@ -186,11 +212,8 @@ fn describe_other_cell(state: &Path) -> CommandError {
     })
 }
 
-/// On a terminal, lists what a lone node would bring into the other cell, and fails unless the user agrees.
+/// Lists what a lone node would bring into the other cell, and fails unless that is nothing or the user agrees.
 fn confirm_move(state: &Path) -> CommandResult<()> {
-    if !can_ask() {
-        return Ok(());
-    }
     let volumes = list_used_volumes(state);
     if volumes.is_empty() {
         return Ok(());
@@ -210,6 +233,13 @@ fn confirm_move(state: &Path) -> CommandResult<()> {
         };
         print_note(format!(
             "- the volume {volume}{place}, with all its files, its history and its deleted files"
+        ));
+    }
+    if !can_ask() {
+        let what =
+            "the node has not joined, because there is no terminal to ask on; the ticket is unused";
+        return Err(CommandError::usage(what).hint(
+            "to send all this to the other cell, add --bring-files. To keep it apart, mount a new directory without --state and --cell",
         ));
     }
     if confirm("Send all this to the other cell?") {

@@ -15,13 +15,14 @@ use super::{CommandCaller, ProcessContext};
 use crate::cli::cells::{LocalCell, folders, hints};
 use crate::cli::config::keys::SettingKey;
 use crate::cli::config::last_start::LastStart;
+use crate::cli::config::restrictions::format_check_dir;
 use crate::cli::configuration::NodeArgs;
 use crate::cli::mount_point::{is_cellfs_mount, is_dead};
 use crate::cli::output::{print_line, print_note};
 use crate::cli::paths::quoted;
 
 /// The arguments that concern one directory, by their ids.
-const FOLDER_ARGUMENTS: [&str; 10] = [
+const FOLDER_ARGUMENTS: [&str; 11] = [
     "adopt",
     "move_originals",
     "volume",
@@ -32,6 +33,7 @@ const FOLDER_ARGUMENTS: [&str; 10] = [
     "token",
     "discover",
     "new_identity",
+    "bring_files",
 ];
 
 pub(super) fn mount_all(args: &NodeArgs, process: ProcessContext<'_>) -> CommandResult<()> {
@@ -158,6 +160,9 @@ pub(in crate::cli) fn list_former_flags(
             || matches.is_some_and(|matches| key.is_given(matches))
         {
             continue;
+        }
+        if name == "before-accept" && start.has_restricting_flag(name) {
+            flags.extend(start.check_dir().map(format_check_dir));
         }
         // The record has no secrets, and a member needs none but that of a proxy.
         if name == "tcp-proxy" {

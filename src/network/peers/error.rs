@@ -135,7 +135,7 @@ pub enum PeersError {
     },
     /// A file is corrupt.
     #[error(
-        "{path} is damaged ({why}); restore it from a backup, or remove `cell/` and join again"
+        "{path} is damaged ({why}); restore it from a backup, or remove `cell/` and join again with --bring-files"
     )]
     Damaged {
         /// The corrupt file.

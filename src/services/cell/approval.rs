@@ -137,7 +137,7 @@ impl ApprovalService {
         }
         command.env("CELLFS_STATE", self.options.state.as_path());
         command.envs(proposal.git_environment.iter().cloned());
-        command.current_dir(&self.options.started_in);
+        command.current_dir(&self.options.before_accept_dir);
         let verdict = match self.encode_proposal(proposal) {
             Ok(input) => ask(command, &input, TIME_LIMIT).await,
             Err(error) => Err(format!("cannot describe the write: {error}")),

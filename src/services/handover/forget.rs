@@ -143,8 +143,19 @@ impl ForgetService {
         }
 
         let mut report = ForgetReport::default();
-        if command.stolen && self.members.require_administrator().is_ok() {
-            self.end_access(&nodes, &mut report).await?;
+        if self.members.require_administrator().is_ok() {
+            for node in &nodes {
+                // The nodes are forgotten already, and the report warns of each ticket that stays open.
+                if let Err(error) = peers.revoke_tickets_used_by(*node).await {
+                    if command.stolen {
+                        return Err(error.into());
+                    }
+                    tracing::warn!(%error, "cannot revoke the tickets of a forgotten node");
+                }
+            }
+            if command.stolen {
+                self.end_access(&nodes, &mut report).await?;
+            }
         }
         report.readmitted = self.describe(former.into_iter().filter(|node| peers.is_member(*node)));
         self.list_leftovers(&nodes, &open_tickets, &mut report)?;
@@ -198,11 +209,10 @@ impl ForgetService {
         ))
     }
 
-    /// Ends what forgotten nodes could still use. Their tokens, keys and own tickets have ended with the revocation.
+    /// Ends what forgotten nodes could still use. Their tokens, keys and tickets have ended already.
     async fn end_access(&self, nodes: &[NodeId], report: &mut ForgetReport) -> CommandResult<()> {
         let peers = self.members.require_peers()?;
         for node in nodes {
-            peers.revoke_tickets_used_by(*node).await?;
             // Such a mirror may lead to a server of the thief.
             for (id, url, is_author) in self.mirrors.list_with_author(*node) {
                 if is_author {

@@ -228,6 +228,7 @@ impl HealthService {
         let mut warnings = self.warnings();
         warnings.extend(self.members.describe_disputes());
         warnings.extend(self.members.describe_clones());
+        warnings.extend(self.members.describe_withheld_join());
         warnings.extend(describe_surplus_members(&all));
         warnings.extend(self.members.refusal_warnings());
         warnings.extend(self.backups.list_problems());

@@ -94,7 +94,6 @@ pub const STATE_FILES: &[DeclaredFile] = &[
     file("cell/generation", Membership, Refused, "the number of the last start").if_lost(LossAnswer::Noted),
     file("cell/named", Mark, Unchecked, "the mark of a named cell").if_lost(LossAnswer::Noted),
     file("cell/verifiers", Membership, Cache, "the verifiers of tickets"),
-    file("cell/shown", Membership, Cache, "the name of the ticket that mount prints"),
     file("cell/host-names", Envelope, Cache, "the host names of members"),
     file("cell/new-identity", Plain, Cache, "the hash of the join that gave a new identity"),
     file("joining/**", Membership, Cache, "the next membership"),

@@ -34,7 +34,7 @@ fn the_last_member_does_not_wait_for_a_replaced_version() {
         });
 
         play(cell, "write n2 a/1 small");
-        command(cell, 2, "node forget n1 --force");
+        command(cell, 2, "node forget n1 --force --yes");
         let reply = cell.run_within(2, &["status", "--follow"], WAIT_TIME);
         assert!(reply.code.is_some(), "the node still waits");
     });

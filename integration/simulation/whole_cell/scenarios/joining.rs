@@ -178,7 +178,7 @@ fn a_node_serves_what_it_has_once_the_only_other_member_is_forgotten() {
         wait_for("the advice", || {
             command(cell, 2, "status").contains("cellfs node forget")
         });
-        command(cell, 2, "node forget n1 --force");
+        command(cell, 2, "node forget n1 --force --yes");
         assert!(ask(cell, 2, "GET", "/v1/files/cell/").contains("HTTP 200"));
     });
 }

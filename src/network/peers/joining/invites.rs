@@ -35,9 +35,6 @@ struct IssuedInvite {
 #[derive(Debug)]
 pub(crate) struct InviteLedger {
     path: PathBuf,
-    /// The file naming the default ticket, printed at mount time.
-    shown_path: PathBuf,
-    shown: Option<TokenName>,
     by_name: BTreeMap<TokenName, IssuedInvite>,
 }
 
@@ -46,32 +43,7 @@ impl InviteLedger {
     pub(crate) fn load(path: PathBuf) -> Result<Self, PeersError> {
         let list: Vec<IssuedInvite> = read_checked(&path)?.unwrap_or_default();
         let by_name = list.into_iter().map(|i| (i.token.public(), i)).collect();
-        let shown_path = path.with_file_name("shown");
-        // Ignore errors: at worst a new default ticket is issued.
-        let shown = read_checked(&shown_path).unwrap_or_default();
-        Ok(Self {
-            path,
-            shown_path,
-            shown,
-            by_name,
-        })
-    }
-
-    /// Returns the default ticket's token and expiry, if unused and valid until `until_s`.
-    pub(crate) fn default_ticket(&self, until_s: u64) -> Option<(InviteToken, u64)> {
-        let invite = self.by_name.get(&self.shown?)?;
-        let good = invite.redeemed_by.is_empty() && invite.expires_s >= until_s;
-        good.then_some((invite.token, invite.expires_s))
-    }
-
-    /// Sets the default ticket. Earlier default tickets stay valid.
-    pub(crate) async fn set_default_ticket(
-        &mut self,
-        token: InviteToken,
-    ) -> Result<(), PeersError> {
-        let name = token.public();
-        self.shown = Some(name);
-        files::replace_async(self.shown_path.clone(), checked_bytes(&name)).await
+        Ok(Self { path, by_name })
     }
 
     /// Writes a new ticket into the ledger.
@@ -197,29 +169,5 @@ mod tests {
             ledger.spend(&other, c, 1).await,
             Err(PeerRefusal::TokenWrong)
         );
-    }
-
-    #[tokio::test]
-    async fn default_ticket_is_reused_until_redeemed_or_old() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("invites");
-        let token =
-            InviteToken::generate(NodeId([1; 32]), crate::peers::MemberRole::Admin).unwrap();
-        let mut ledger = InviteLedger::load(path.clone()).unwrap();
-        assert_eq!(ledger.default_ticket(0), None);
-        ledger.issue(token, 1, 100, 10).await.unwrap();
-        assert_eq!(
-            ledger.default_ticket(0),
-            None,
-            "a requested ticket is not the default"
-        );
-        ledger.set_default_ticket(token).await.unwrap();
-        let mut ledger = InviteLedger::load(path).unwrap();
-        assert_eq!(ledger.default_ticket(100), Some((token, 100)));
-        assert_eq!(ledger.default_ticket(101), None);
-        let name = token.public();
-        let by = NodeId([2; 32]);
-        ledger.spend(&name, by, 20).await.unwrap();
-        assert_eq!(ledger.default_ticket(0), None);
     }
 }

@@ -12,7 +12,7 @@ use super::statement::{self, KEEP_MAX, LeaveStatement, SignedStatement, Statemen
 use crate::peers::PeerNetwork;
 use crate::peers::error::{PeerRefusal, PeersError};
 use crate::peers::joining::ticket::{InviteTicket, InviteToken, TICKET_NODES_MAX};
-use crate::peers::joining::{admit, ticket_list, verifier_sync};
+use crate::peers::joining::{admit, verifier_sync};
 use crate::peers::links::link::PeerLink;
 use crate::peers::spreading::gossip;
 
@@ -50,47 +50,6 @@ impl PeerNetwork {
         verifier_sync::add_own(&self.core, terms).await;
         // This node may be switched off as soon as the ticket is printed.
         verifier_sync::offer_to_all(self.core.clone()).await;
-        Ok(self.ticket(token, expires_s))
-    }
-
-    /// Returns the single-use ticket printed at mount time. Reuses the previous ticket if unused
-    /// and still valid for `at_least`.
-    ///
-    /// # Errors
-    /// Fails if the invite ledger cannot be written.
-    pub async fn default_invite(
-        &self,
-        expires: Duration,
-        at_least: Duration,
-    ) -> Result<InviteTicket, PeersError> {
-        self.may_invite()?;
-        let core = &self.core;
-        let now_s = clock::now_ms() / 1000;
-        let mut invites = core.invites.lock().await;
-        let is_unused = |(token, _): &(InviteToken, u64)| {
-            let terms = invites.terms(&token.public(), core.me);
-            terms.is_some_and(|terms| {
-                core.with_log(|log| {
-                    log.ticket_users(terms.serial()).is_empty()
-                        && !ticket_list::is_revoked(log, terms.serial())
-                })
-            })
-        };
-        let shown = invites.default_ticket(now_s.saturating_add(at_least.as_secs()));
-        let (token, expires_s) = match shown.filter(is_unused) {
-            Some(shown) => shown,
-            None => {
-                let token = InviteToken::generate(core.me, MemberRole::Admin)?;
-                let expires_s = now_s.saturating_add(expires.as_secs());
-                invites.issue(token, 1, expires_s, now_s).await?;
-                invites.set_default_ticket(token).await?;
-                let terms = invites.terms(&token.public(), core.me);
-                verifier_sync::add_own(core, terms).await;
-                core.spawn(verifier_sync::offer_to_all(core.clone()));
-                (token, expires_s)
-            }
-        };
-        drop(invites);
         Ok(self.ticket(token, expires_s))
     }
 

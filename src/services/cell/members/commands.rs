@@ -13,9 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use super::MemberService;
 
-/// The lifetime of the ticket that `cellfs mount` prints.
-const DAY: Duration = Duration::from_secs(24 * 3600);
-
 /// The parameters of a new ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteCommand {
@@ -74,12 +71,6 @@ pub struct MemberEntry {
     pub role: Option<MemberRole>,
 }
 
-/// Returns the ticket that `cellfs mount` prints for a script. It admits one administrator, and is the same until it is
-/// used.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct MountTicketCommand;
-command!(MountTicketCommand, "mount-ticket" => String);
-
 /// Lists the members and the pending joiners.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MembersCommand;
@@ -107,11 +98,6 @@ impl MemberService {
         self.serve_ticket_commands(table);
         table.add(self, |this, command: InviteCommand| async move {
             this.invite(command).await
-        });
-        table.add(self, |this, MountTicketCommand| async move {
-            this.refuse_if_named()?;
-            let peers = this.require_peers()?;
-            Ok(peers.default_invite(DAY, DAY / 2).await?.to_string())
         });
         table.add(self, |this, MembersCommand| async move {
             let members = this.require_peers()?.members();

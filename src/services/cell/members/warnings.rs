@@ -1,9 +1,9 @@
-//! Words the disputes and the cloned machines for `cellfs status` and the health.
+//! Words the disputes, the cloned machines and a withheld join for `cellfs status` and the health.
 
 use cellfs_base::id::NodeId;
 use cellfs_network::peers::{ClonedIdentity, MemberDispute};
 
-use super::{MemberService, member_argument};
+use super::{MemberService, WITHHELD_JOIN, member_argument};
 
 impl MemberService {
     /// Returns a sentence for each pair of nodes of which this node cannot tell which one is right.
@@ -31,6 +31,12 @@ impl MemberService {
             )
         };
         disputes.map(describe).collect()
+    }
+
+    /// Returns a sentence while the node stays alone, because nobody has agreed to its join.
+    pub fn describe_withheld_join(&self) -> Option<String> {
+        (self.options.is_join_withheld && self.others().is_empty())
+            .then(|| WITHHELD_JOIN.to_owned())
     }
 
     /// Returns a sentence for each member that runs on two machines.

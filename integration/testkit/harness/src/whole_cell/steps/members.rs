@@ -227,7 +227,10 @@ fn destroy_and_forget(cell: &mut Cell, step: &Step, flags: &[&str]) -> StepResul
     cell.kill(node);
     let lost = list_sole_copies(cell, host, node);
     let has_reserve = cell.lab.state(host).join("reserve").exists();
-    let reply = cell.run(host, &[&["node", "forget", step.word(1)], flags].concat());
+    let reply = cell.run(
+        host,
+        &[&["node", "forget", "--yes", step.word(1)], flags].concat(),
+    );
     let lacks_room = !has_reserve && reply.text().contains("No space left on device");
     if lacks_room
         || reply

@@ -58,7 +58,10 @@ pub fn list_lost_majority(cell: &Cell, node: Node) -> Vec<Node> {
 pub fn recover_voters(cell: &Cell, node: Node) -> bool {
     let lost = list_lost_majority(cell, node);
     for voter in lost.iter().filter(|voter| !cell.members().contains(voter)) {
-        let _it_may_be_forgotten = cell.run(node, &["node", "forget", "--force", &name_of(*voter)]);
+        let _it_may_be_forgotten = cell.run(
+            node,
+            &["node", "forget", "--yes", "--force", &name_of(*voter)],
+        );
     }
     !lost.is_empty() && cell.run(node, &["order", "--recover"]).is_ok()
 }
