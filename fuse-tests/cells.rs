@@ -3,6 +3,7 @@
 mod directories;
 mod exposure;
 pub(crate) mod machine;
+mod targets;
 
 use harness::TestCluster;
 

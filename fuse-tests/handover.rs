@@ -588,7 +588,7 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
     a.write(".cellfsignore", "env\n");
     a.write("p/env", "mine");
     a.cli(&["volume", "purge", "--volume", "cell", "p/key", "--yes"]);
-    a.cli(&["volume", "retention", "--keep-within", "1s"]);
+    a.keep_only("1s");
     let has_expired = || {
         a.cli(&["node", "gc"]);
         // The two files may be replaced in different commits, and then expire at different times.
@@ -711,6 +711,9 @@ fn snapshots_move_to_a_node_that_joined_after_the_cut() {
     a.cli(&[
         "volume",
         "retention",
+        "--yes",
+        "--keep-monthly",
+        "0",
         "--keep-within",
         "1d",
         "--keep-daily",

@@ -98,7 +98,7 @@ fn disk_use_returns_to_one_version_and_then_to_nothing() {
     let len = rounds("CELLFS_TEST_VERSION_MIB", 8) << 20;
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
-    a.cli(&["volume", "retention", "--keep-within", "1 day"]);
+    a.keep_only("1 day");
     let mut content = fresh_noise(len);
     for version in 0..rounds("CELLFS_TEST_VERSIONS", 6) {
         // Whole versions are stored as containers, and edits in packs.
@@ -167,7 +167,15 @@ fn history_commands_name_the_policy_and_kept_versions_still_restore() {
     let node = days_later(node.stop(), 4);
 
     let default = "--keep-within 30d --keep-daily 60 --keep-monthly 24";
-    let trial = retention(&node, &["--keep-within", "1d", "--dry-run"]);
+    let trial = retention(
+        &node,
+        &[
+            "--keep-within=1d",
+            "--keep-daily=0",
+            "--keep-monthly=0",
+            "--dry-run",
+        ],
+    );
     assert_eq!((trial.expired.versions, trial.expired.bytes), (2, 400_000));
     assert_eq!(gc(&node), ExpiryReport::default());
     assert!(node.cli(&["volume", "retention"]).contains(default));
@@ -176,6 +184,9 @@ fn history_commands_name_the_policy_and_kept_versions_still_restore() {
     node.cli(&[
         "volume",
         "retention",
+        "--yes",
+        "--keep-monthly",
+        "0",
         "--keep-within",
         "1d",
         "--keep-daily",
@@ -216,7 +227,7 @@ fn node_that_was_away_longer_than_the_policy_loses_nothing_and_revives_nothing()
     let a = lab.first("a");
     let b = lab.node("b").args(["--keep", "pinned"]).join(&a.invite(1));
     let b = b.start();
-    a.cli(&["volume", "retention", "--keep-within", "1d"]);
+    a.keep_only("1d");
     commit(&a, ".gitattributes", ATTRIBUTES);
     let [renamed, own] = [(); 2].map(|()| fresh_noise(100_000));
     a.write("renamed.bin", &renamed);
@@ -245,7 +256,10 @@ fn node_that_was_away_longer_than_the_policy_loses_nothing_and_revives_nothing()
     assert!(file_log(&a, "unseen.bin").iter().any(|entry| entry.expired));
     assert_eq!(kept(&a, "absent-member"), 2);
     // A member that is known to support retention does not prevent a change while it is away.
-    assert_eq!(retention(&a, &["--keep-within", "2d"]).unreached, ["b"]);
+    assert_eq!(
+        retention(&a, &["--keep-within", "2d", "--yes"]).unreached,
+        ["b"]
+    );
 
     let nodes = [a, days_later(b, 3)];
     wait_for_same(&nodes, "new-name.bin", &renamed);
@@ -290,7 +304,7 @@ fn wrong_clock_or_open_file_on_another_node_deletes_nothing() {
     };
     assert!(is_refused_by_b(gc(&a)), "the clock of b is right");
 
-    b.cli(&["volume", "retention", "--keep-within", "1s"]);
+    b.keep_only("1s");
     wait_for_expiry(&b);
     assert_eq!(kept(&a, "within"), 0);
     assert!(is_refused_by_b(gc(&a)), "b has the file open");
@@ -346,14 +360,22 @@ fn pushed_volume_keeps_everything_and_a_policy_spares_refs_and_objects() {
     let stored_bytes = |(id, _): &(String, Vec<u8>)| -> u64 {
         json_field(&node, &["object", "stat", "--json", id], "length_here")
     };
-    node.cli(&["volume", "retention", "--keep-within", "1s"]);
+    node.keep_only("1s");
     wait_for_expiry(&node);
     free_expired(&node);
     assert_eq!((stored_bytes(&replaced), kept(&node, "ref")), (0, 3));
     assert!(on_branch.iter().all(is_readable));
 
     git(&work, &["push", "-q", "origin", ":side"]);
-    let trial = retention(&node, &["--keep-within", "1h", "--dry-run"]);
+    let trial = retention(
+        &node,
+        &[
+            "--keep-within=1h",
+            "--keep-daily=0",
+            "--keep-monthly=0",
+            "--dry-run",
+        ],
+    );
     assert_eq!(trial.expired.versions, 0, "the branch was deleted just now");
     wait_for_expiry(&node);
     free_expired(&node);
@@ -388,7 +410,7 @@ fn kill_during_a_deletion_loses_no_kept_content() {
         drop(file);
         node.wait_committed();
         node = node.kill().start();
-        node.cli(&["volume", "retention", "--keep-within", "1s"]);
+        node.keep_only("1s");
         wait_for_expiry(&node);
 
         let mut strace = crate::gc::kill_at_syscall(&node, calls[turn % 2], 1 + turn / 2);
@@ -422,9 +444,8 @@ fn data_of_the_first_release_keeps_everything_until_it_gets_a_policy() {
     assert_eq!(gc(&node), ExpiryReport::default());
     assert_eq!(kept(&node, "keep-all"), 3);
 
-    let set = ["volume", "retention", "--keep-within", "1s"];
     node.cli(&["node", "forget", "n2"]);
-    node.cli(&set);
+    node.keep_only("1s");
     wait_for_expiry(&node);
     free_expired(&node);
     let log = file_log(&node, "file.bin");
@@ -453,7 +474,10 @@ fn unreadable_policies_are_refused_with_the_accepted_forms() {
     for (flags, expected) in [
         (&["--keep-within", "soon"][..], "such as 30d, 30days"),
         (&["--keep-within", "6m"], "minutes or months"),
-        (&["--keep-daily", "0"], "no old version at all"),
+        (
+            &["--keep-within=0", "--keep-daily=0", "--keep-monthly=0"],
+            "no old version at all",
+        ),
         (&["--keep-daily", "99999"], "at most 36500"),
         (&["--keep-all", "--keep-daily", "1"], "cannot be used with"),
     ] {

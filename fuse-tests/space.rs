@@ -130,7 +130,7 @@ fn the_parts_add_up_and_their_advice_frees_them() {
     assert!(!text.contains("object remove"), "{text}");
 
     let policy = everywhere.lines().find(|line| line.contains("retention"));
-    paste(&node, policy.expect("advice"));
+    paste(&node, &format!("{} --yes", policy.expect("advice")));
     follow_advice(&node, "deleted", "scans", "--yes");
     follow_advice(&node, "old-versions", "docs/letter", "--yes");
     follow_advice(&node, "local", "build", "");

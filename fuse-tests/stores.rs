@@ -275,7 +275,7 @@ fn the_sides_outlast_cuts_and_expiry_but_not_a_purge() {
     a.write("old", "an expired version");
     a.wait_committed();
     a.write("old", "the current version");
-    a.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
+    a.prune_history("1s");
     converge(&[&a, &b]);
     for node in [&a, &b] {
         let is_cut = || {

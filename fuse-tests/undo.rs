@@ -594,7 +594,7 @@ fn files_whose_old_content_is_gone_are_named() {
     let first = cell.change(a, "echo hunter2 > key; echo text > text");
     let mistake = cell.change(b, "rm key text; echo short > film");
     a.cli(&["volume", "purge", "--volume", "cell", "key", "--yes"]);
-    a.cli(&["volume", "retention", "--keep-within", "1s"]);
+    a.keep_only("1s");
     let has_expired = || {
         a.cli(&["node", "gc"]);
         b.cli(&["node", "gc"]);

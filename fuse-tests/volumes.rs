@@ -287,13 +287,13 @@ fn content_that_an_earlier_policy_deleted_is_not_offered() {
     fs::remove_file(node.at("film")).unwrap();
     node.cli(&["sync"]);
     assert!(node.cli(&["deleted"]).contains("To bring back"));
-    node.cli(&["volume", "retention", "--keep-within", "1s"]);
+    node.keep_only("1s");
     let is_freed = || {
         node.cli(&["node", "gc"]);
         crate::large::chunk_store_bytes(&node) < 1 << 20
     };
     wait_until(SOON, is_freed, || node.cli(&["volume", "retention"]));
-    node.cli(&["volume", "retention", "--keep-within", "30d"]);
+    node.keep_only("30d");
     let list = node.cli(&["deleted"]);
     assert!(
         list.contains("film (on no connected node)") && !list.contains("To bring back"),

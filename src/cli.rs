@@ -70,6 +70,7 @@ mod traffic;
 mod umount;
 mod undo;
 mod version;
+mod volume_choice;
 mod volume_paths;
 mod volumes;
 mod watch;
@@ -79,7 +80,7 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::{Command, ExitCode};
 
-use cellfs_base::{named_cells, pasted};
+use cellfs_base::pasted;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
@@ -294,6 +295,7 @@ fn run_words(
         Err(e) => return print_clap_message(&e),
     };
 
+    hints::set_volume(None);
     let command = ParsedCommand::new(&program, &matches);
     if let Some(cell) = command.find_cell_by_folder()? {
         words.insert(
@@ -303,7 +305,7 @@ fn run_words(
         return run_words(words, daemon, respawn, caller);
     }
     if let Some(state) = command.state.as_ref().map(args::StateArgs::dir) {
-        hints::set_named_cell(named_cells::name_of(&state));
+        hints::set_node_flag(command.spell_node_flag(&state));
         if let Some(cell) = LocalCell::with_state(&state) {
             command.name_cell(&cell);
         }

@@ -361,7 +361,7 @@ fn an_expired_or_unreachable_version_is_named_as_a_last_copy() {
     sh(a.dir(), "rm gone; mv moved there");
     a.wait_committed();
     sh(a.dir(), "sleep 2");
-    a.cli(&["volume", "retention", "--keep-within", "1s"]);
+    a.keep_only("1s");
     a.cli(&["node", "gc"]);
     let b = setup.start();
     wait_converged(&[&a, &b], "cell", SOON);

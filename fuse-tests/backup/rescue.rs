@@ -87,14 +87,14 @@ fn a_rescued_cell_names_each_former_rule_with_a_command_that_works() {
     let mirror = format!("mirror add http://anna:hunter2@{server} --push --interval 5min");
     let rules = [
         "order ledger --voters first --volume cell",
-        "volume retention --keep-within 90d --history --history-of nightly-* --yes",
+        "volume retention --keep-within 90d --keep-daily 0 --keep-monthly 0 --history --history-of nightly-* --yes",
         "volume quota 5G",
         "volume create photos --nodes first,tag:fast --private",
         "copies 2 --heal-after 2h",
         "copies layout --zone attic",
         "share ledger --volume cell --name guests --upload 1M",
         &mirror,
-        "volume protect",
+        "volume protect --volume cell",
     ];
     for line in rules {
         run_line(&first, line);
@@ -117,7 +117,7 @@ fn a_rescued_cell_names_each_former_rule_with_a_command_that_works() {
         "cellfs order --voters first",
         "cellfs volume protect --volume cell",
         "cellfs volume quota 5G --volume cell",
-        "--keep-within 90d --history --history-of 'nightly-*' --volume cell",
+        "--keep-within 90d --keep-daily 0 --keep-monthly 0 --history --history-of 'nightly-*' --volume cell",
         "cellfs volume create photos --nodes first,tag:fast --private",
         "cellfs copies 2",
         "cellfs copies --heal-after 2h",
@@ -256,7 +256,10 @@ fn a_rescued_cell_refuses_a_later_cut_from_a_node_that_cannot_set_it_aside() {
     }
     let rescued = copy_new_backup(&lab, &vault, "rescued").start();
     leave(vault);
-    run_line(&laptop, "volume retention --keep-within 1s --history --yes");
+    run_line(
+        &laptop,
+        "volume retention --keep-within 1s --keep-daily 0 --keep-monthly 0 --history --yes",
+    );
     let is_cut = || {
         laptop.write("other", fresh_noise(8));
         sync(&laptop);

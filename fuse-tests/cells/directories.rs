@@ -31,7 +31,7 @@ fn a_directory_comes_back_with_its_volume_and_its_options() {
         "plan\nnoexec"
     );
 
-    // The node's default volume is now that of the first folder.
+    // Each directory keeps its volume in any order.
     machine.run("cellfs node stop; cellfs mount Work; cellfs mount Documents");
     assert_eq!(
         machine.run("ls Documents Work | xargs"),

@@ -107,13 +107,13 @@ fn use_own_features(lab: &TestCluster, node: &RunningNode) -> String {
 fn cut_too_early(stopped: TestNodeBuilder, peer: &RunningNode) -> RunningNode {
     commit(peer, FILES[0], "the third note");
     commit(peer, FILES[0], "the last note");
-    peer.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
+    peer.prune_history("1s");
     let is_cut = || {
         peer.cli(&["node", "gc"]);
         !stores(peer, "the third note")
     };
     wait_until(SOON, is_cut, || peer.log());
-    peer.cli(&["volume", "retention", "--keep-within", "30d", "--history"]);
+    peer.prune_history("30d");
 
     let node = stopped.start();
     node.wait_for(FILES[0], "the last note");

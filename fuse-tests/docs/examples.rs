@@ -51,12 +51,12 @@ const READER_STEPS: &[ReaderStep] = &[
     },
     ReaderStep {
         page: "operators/retention.md",
-        before: "cellfs volume retention --keep-within 1s --dry-run",
+        before: "cellfs volume retention --keep-within 1s --keep-daily 0 --keep-monthly 0 --dry-run",
         line: "sleep 2",
     },
     ReaderStep {
         page: "operators/retention.md",
-        before: "cellfs volume retention --keep-within 1s --history --dry-run",
+        before: "cellfs volume retention --history --dry-run",
         line: "sleep 2",
     },
     ReaderStep {

@@ -178,6 +178,24 @@ pub(crate) fn leaf_commands() -> BTreeMap<String, String> {
         .collect()
 }
 
+/// Lists the commands that take a path or a volume, without the program's name.
+pub(crate) fn list_commands_with_target() -> Vec<String> {
+    let names_target = |entry: &HelpEntry| {
+        let name = entry.name.trim_matches(['<', '>', '[', ']', '.']);
+        ["PATH", "DIR", "FOLDER"].contains(&name)
+            || matches!(entry.long_flag(), Some("volume" | "path"))
+    };
+    let has_target = |help: &CommandHelp| {
+        help.command.starts_with("cellfs volume ") || help.parameters.iter().any(names_target)
+    };
+    let all = read_command_groups()
+        .into_iter()
+        .flat_map(|group| group.commands);
+    all.filter(|help| help.is_runnable() && has_target(help))
+        .map(|help| help.command.replacen("cellfs ", "", 1))
+        .collect()
+}
+
 /// Removes a note such as `[default: 1]` from a description, and returns the note's value.
 fn take_note(description: &mut String, label: &str) -> Option<String> {
     let (before, rest) = description.split_once(&format!("[{label}: "))?;

@@ -91,7 +91,7 @@ fn history_survives_the_replacement_of_every_node_and_still_expires() {
     assert!(fs::read(fetched).expect("read") == pushed);
 
     let d = d.start();
-    c.cli(&["volume", "retention", "--keep-within", "1s"]);
+    c.keep_only("1s");
     // The current file and the pushed one stay, and nobody fetches the rest again.
     settle(&c, 4);
     for node in [&c, &d] {

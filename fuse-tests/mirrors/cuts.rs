@@ -11,8 +11,6 @@ use harness::{RunningNode, SOON, TestCluster, free_port, wait_converged, wait_un
 
 use super::{FAST, commit_file};
 
-const ONE_SECOND: [&str; 5] = ["volume", "retention", "--keep-within", "1s", "--history"];
-
 fn write_versions(node: &RunningNode, numbers: std::ops::RangeInclusive<u32>) {
     for number in numbers {
         node.write("counter", format!("version {number}"));
@@ -90,7 +88,7 @@ fn every_node_cuts_up_to_an_absent_server_and_no_further() {
     wait_converged(&[&a, &b], "cell", SOON);
 
     let [a, b] = [a.stop(), b.stop()].map(|setup| setup.start());
-    a.cli(&ONE_SECOND);
+    a.prune_history("1s");
     for node in [&a, &b] {
         assert_eq!(wait_for_hold(node), rev(&server, "main"));
         cut_off(node, "version 1");
@@ -129,7 +127,7 @@ fn quiet_server_can_be_pulled_after_each_cut() {
     commit_file(&clone, "unwanted", "unwanted");
     pull("first");
     std::fs::remove_file(node.at("unwanted")).expect("removed");
-    node.cli(&ONE_SECOND);
+    node.prune_history("1s");
     for (round, text) in [(10, "second"), (20, "third"), (30, "fourth")] {
         write_versions(&node, round..=round + 2);
         assert_eq!(wait_for_hold(&node), rev(&server, "main"));
@@ -167,7 +165,7 @@ fn new_mirror_of_a_cut_volume_works_or_is_explained() {
 
     // A mirror that has never reached its server holds everything.
     node.cli(&["mirror", "add", &url, "--push", FAST]);
-    node.cli(&ONE_SECOND);
+    node.prune_history("1s");
     assert_eq!(wait_for_hold(&node), None);
     assert!(stores(&node, "version 1"));
     node.cli(&["mirror", "remove", &url]);

@@ -16,7 +16,6 @@ use super::{
     retention,
 };
 
-const MONTH: [&str; 5] = ["volume", "retention", "--keep-within", "30d", "--history"];
 const FIVE_YEARS: u32 = 1825;
 
 fn with_right_clock(setup: TestNodeBuilder) -> RunningNode {
@@ -52,7 +51,7 @@ fn clock_warnings(node: &RunningNode) -> String {
 fn node_that_is_alone_with_a_wrong_clock_removes_nothing_and_says_why() {
     let lab = TestCluster::new();
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
-    a.cli(&MONTH);
+    a.prune_history("30d");
     commit(&a, ".gitattributes", ATTRIBUTES);
     commit(&a, "film.bin", fresh_noise(100_000));
     commit(&a, "notes", "first version");
@@ -83,7 +82,7 @@ fn node_that_is_alone_with_a_wrong_clock_removes_nothing_and_says_why() {
 fn node_keeps_what_others_have_cut_too_early_until_its_own_period_ends() {
     let lab = TestCluster::with_timeout(Duration::from_secs(300));
     let [a, b, c] = lab.cell(3).try_into().expect("three nodes");
-    a.cli(&MONTH);
+    a.prune_history("30d");
     a.write("secret", "old password");
     commit(&a, "notes", "first version");
     let first = file_log(&a, "notes").remove(0).id;
@@ -196,7 +195,7 @@ fn times_stay_right_after_a_commit_from_the_future() {
 fn file_deleted_under_a_clock_that_is_behind_stays_for_the_period() {
     let lab = TestCluster::new();
     let a = lab.node("a").clock_ahead("-90d").start();
-    a.cli(&["volume", "retention", "--keep-within", "30d"]);
+    a.keep_only("30d");
     commit(&a, ".gitattributes", ATTRIBUTES);
     let content = fresh_noise(100_000);
     commit(&a, "film.bin", &content);
@@ -221,7 +220,7 @@ fn file_deleted_under_a_clock_that_is_behind_stays_for_the_period() {
 fn lone_node_lets_nothing_expire_by_itself_in_the_hour_after_a_leap() {
     let lab = TestCluster::new();
     let a = lab.first("a");
-    a.cli(&MONTH);
+    a.prune_history("30d");
     commit(&a, ".gitattributes", ATTRIBUTES);
     commit(&a, "notes", "first version");
     commit(&a, "film.bin", fresh_noise(100_000));

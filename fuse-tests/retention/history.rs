@@ -10,8 +10,6 @@ use harness::{RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until
 
 use super::{EXPIRED, commit, days_later, disk_use, failure, file_log, gc, remove, retention};
 
-const ONE_DAY: [&str; 5] = ["volume", "retention", "--keep-within", "1d", "--history"];
-
 pub(super) fn clone(lab: &TestCluster, node: &RunningNode, name: &str) -> PathBuf {
     git(&lab.dir(name), &["clone", "-q", &node.url("cell"), "."]);
     git::fsck(&lab.path(name));
@@ -68,7 +66,7 @@ fn repository_shrinks_to_less_than_twice_a_fresh_import() {
     let files = 200;
     let lab = TestCluster::with_timeout(Duration::from_secs(300 + edits as u64 / 20));
     let [a, b] = lab.cell(2).try_into().expect("two nodes");
-    a.cli(&ONE_DAY);
+    a.prune_history("1d");
     let text = |edit: usize| -> String {
         let line = |n| format!("{}\n", blake3::hash(format!("{edit} {n}").as_bytes()));
         (0..16).map(line).collect()
@@ -136,7 +134,7 @@ fn new_clones_work_after_a_cut_and_an_old_clone_is_told_what_to_do() {
     commit(&a, "deleted", "second version");
     remove(&a, "deleted");
     commit(&a, "kept", "kept");
-    a.cli(&ONE_DAY);
+    a.prune_history("1d");
     wait_converged(&[&a, &b], "cell", SOON);
     let [a, b] = [a.stop(), b.stop()].map(|setup| days_later(setup, 2));
     cut_off(&[&a, &b], "second version");
@@ -216,7 +214,9 @@ fn snapshots_restore_and_older_states_name_the_policy() {
     commit(&node, "notes", "noon of the third day");
     commit(&node, "notes", "current");
     let node = days_later(node.stop(), 4);
-    let policy = [&ONE_DAY[2..], &["--keep-daily", "4"]].concat();
+    let policy = Vec::from_iter(
+        "--keep-within 1d --keep-daily 4 --keep-monthly 0 --history --yes".split(' '),
+    );
     let trial = retention(&node, &[&policy[..], &["--dry-run"]].concat());
     assert!(trial.history.expect("a report").expired_commits >= 3);
     gc(&node);
@@ -254,7 +254,7 @@ fn snapshots_restore_and_older_states_name_the_policy() {
 fn node_that_returns_after_a_cut_keeps_its_edits_and_revives_nothing() {
     let lab = TestCluster::new();
     let [a, b, c] = lab.cell(3).try_into().expect("three nodes");
-    a.cli(&ONE_DAY);
+    a.prune_history("1d");
     a.write("deleted", "deleted text");
     commit(&a, "notes", "1\n2\n3\n4\n5\n");
     wait_converged(&[&a, &b], "cell", SOON);
@@ -303,7 +303,7 @@ fn a_file_stays_hidden_when_a_cut_removes_its_last_gitignore() {
     commit(&node, "app/.env", "hidden");
     remove(&node, ".gitignore");
     commit(&node, "kept", "kept");
-    node.cli(&ONE_DAY);
+    node.prune_history("1d");
     let node = days_later(node.stop(), 2);
     cut_off(&[&node], "former rules");
 

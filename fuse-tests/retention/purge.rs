@@ -365,7 +365,7 @@ fn open_version_that_a_cut_has_removed_holds_a_purge() {
         commit(&a, "key", text);
         b.wait_for("key", text);
     }
-    a.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
+    a.prune_history("1s");
     let is_cut = || {
         commit(&a, "other", fresh_noise(8));
         a.cli(&["node", "gc"]);
@@ -465,7 +465,7 @@ fn a_version_that_was_in_use_during_its_cut_leaves_the_disk_afterwards() {
     let open = File::open(a.at("config")).expect("opened");
     remove(&a, "config");
     commit(&a, "other", "later");
-    a.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
+    a.prune_history("1s");
     let is_cut = || {
         a.cli(&["node", "gc"]);
         failure(

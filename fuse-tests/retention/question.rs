@@ -20,7 +20,7 @@ fn assert_goes_ahead(node: &RunningNode, flags: &str) {
 
 #[needs::fuse]
 #[test]
-fn terminal_is_asked_before_versions_expire_and_a_script_is_told() {
+fn a_shorter_period_needs_a_yes_even_if_nothing_expires_yet() {
     let lab = TestCluster::new();
     let node = lab.first("a");
     commit(&node, ".gitattributes", ATTRIBUTES);
@@ -30,28 +30,42 @@ fn terminal_is_asked_before_versions_expire_and_a_script_is_told() {
     let initial = policy();
     let loss = "1 old version of large files";
     for keys in ["n\n", "\n", "\x04"] {
-        assert_asks(&node, "--keep-daily 7", keys, loss, 1);
+        assert_asks(&node, "--keep-within 0", keys, loss, 1);
+    }
+    assert_asks(
+        &node,
+        "--keep-daily 7",
+        "n\n",
+        "--keep-daily from 60 to 7",
+        1,
+    );
+    for flag in ["--keep-within=29d", "--keep-monthly=0", "--history"] {
+        let refused = node.try_cli(&["volume", "retention", flag]);
+        let said = String::from_utf8_lossy(&refused.stderr);
+        assert!(
+            refused.status.code() == Some(1) && said.contains("add --yes"),
+            "{said}"
+        );
     }
     assert_goes_ahead(&node, "--keep-daily 7 --dry-run");
     assert_eq!(policy(), initial);
-    assert_goes_ahead(&node, "--keep-within 1d");
 
-    assert_asks(&node, "--keep-daily 7 --json", "y\n", loss, 0);
-    assert_eq!(policy().map(|policy| policy.keep_daily), Some(7));
-    // The version has expired already.
-    assert_goes_ahead(&node, "--keep-daily 6");
+    assert_goes_ahead(&node, "--keep-daily 90");
+    assert_asks(&node, "--keep-within 0 --json", "y\n", loss, 0);
+    assert_eq!(
+        policy().map(|policy| (policy.keep_within, policy.keep_daily)),
+        Some((0, 90))
+    );
     assert_goes_ahead(&node, "--keep-all");
-    assert_goes_ahead(&node, "--keep-daily 5 --yes");
-    assert_eq!(policy().map(|policy| policy.keep_daily), Some(5));
-
-    node.cli(&["volume", "retention", "--keep-all"]);
-    commit(&node, "other.bin", fresh_noise(7000));
-    commit(&node, "other.bin", fresh_noise(8000));
-    let printed = node.cli(&["volume", "retention", "--keep-daily", "4"]);
+    assert_asks(&node, "--keep-within 9y", "n\n", "replaces --keep-all", 1);
+    let printed = node.cli(&[
+        "volume",
+        "retention",
+        "--keep-within=0",
+        "--keep-daily=4",
+        "--yes",
+    ]);
     assert!(printed.contains("previous policy kept"), "{printed}");
-    assert_eq!(policy().map(|policy| policy.keep_daily), Some(4));
-    let help = node.cli(&["volume", "retention", "--help"]);
-    assert!(help.contains("omitted flags keep nothing"), "{help}");
 }
 
 #[needs::fuse]
@@ -64,7 +78,7 @@ fn terminal_is_asked_before_commits_or_snapshots_expire() {
     let node = days_later(node.stop(), 2);
     commit(&node, "notes", "third day");
     let node = days_later(node.stop(), 4);
-    assert_goes_ahead(&node, "--keep-within 1d");
+    node.keep_only("1d");
     let daily = "--keep-within 1d --keep-daily 4 --history";
     assert_asks(&node, daily, "y\n", " commits", 0);
     let is_cut = || {
@@ -75,26 +89,29 @@ fn terminal_is_asked_before_commits_or_snapshots_expire() {
     };
     wait_until(SOON, is_cut, || node.cli(&["node", "gc"]));
     assert_goes_ahead(&node, daily);
-    assert_asks(&node, "--keep-within 1d --history", "n\n", "1 snapshot", 1);
+    assert_asks(&node, "--keep-daily 0", "n\n", "1 snapshot", 1);
 }
 
 #[needs::fuse]
 #[test]
-fn amend_changes_only_the_named_flag() {
+fn only_the_named_parts_of_a_policy_change() {
     let lab = TestCluster::new();
     let node = lab.first("a");
     commit(&node, "notes", "morning");
-    let whole = "--keep-within 2d --keep-monthly 3 --history --history-of nightly-*";
+    let whole = "--keep-within 2d --keep-monthly 3 --history --history-of nightly-* --yes";
     retention(&node, &Vec::from_iter(whole.split(' ')));
 
-    let report = retention(&node, &["--keep-daily", "7", "--amend"]);
+    let report = retention(&node, &["--keep-daily", "70"]);
     let policy = report.policy.expect("a policy");
     assert_eq!(policy.keep_within, 2 * 86_400);
-    assert_eq!((policy.keep_daily, policy.keep_monthly), (7, 3));
+    assert_eq!((policy.keep_daily, policy.keep_monthly), (70, 3));
     assert_eq!(report.history.expect("a rule").refs, ["nightly-*"]);
 
+    let report = retention(&node, &["--no-history"]);
+    assert!(report.policy == Some(policy) && report.history.is_none());
+
     retention(&node, &["--keep-all"]);
-    let refused = node.try_cli(&["volume", "retention", "--keep-daily", "7", "--amend"]);
-    assert_eq!(refused.status.code(), Some(1));
+    let refused = node.try_cli(&["volume", "retention", "--keep-daily", "7", "--yes"]);
+    assert_eq!(refused.status.code(), Some(2));
     assert_eq!(retention(&node, &[]).policy, None);
 }

@@ -14,7 +14,7 @@ fn clients_keep_working_after_a_cut_of_the_history() {
     let node = client.node(&lab, "n1").start();
     let script = r#"
     for n in 1 2 3; do echo "version $n" >f; batch 'put f cell/f'; done
-    "$CELLFS" volume retention --keep-within 1s --history
+    "$CELLFS" volume retention --keep-within 1s --keep-daily 0 --keep-monthly 0 --history --yes
     soon bash -c '"$CELLFS" node gc; rm -rf a; git clone -q node:cell a && git -C a log -p >log && ! grep "version 1" log'
     cd a; cmp f ../f; echo pushed >f; git commit -q -a -m x; git push -q
     batch 'get cell/f back'; cmp back f"#;

@@ -66,7 +66,7 @@ fn a_push_from_a_stale_clone_is_a_side_that_outlasts_a_cut() {
     a.write("old", "an expired version");
     a.wait_committed();
     a.write("old", "the current version");
-    a.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
+    a.prune_history("1s");
     converge(&[&a, &b]);
     for node in [&a, &b] {
         let is_cut = || {

@@ -324,7 +324,7 @@ fn run_sequences(program: &'static StoreProgram, server: ServerKind, timing: Cut
             writes: 0,
         };
         let first = &sequence.nodes[0];
-        first.cli(&["volume", "retention", "--keep-within", "1s", "--history"]);
+        first.prune_history("1s");
         // A program would wait for a large file of which only a part has arrived.
         if timing == CutTiming::BetweenRuns {
             first.write(".gitattributes", "work/** large=16kb\n");

@@ -176,7 +176,10 @@ fn sync_and_fsync_wait_for_their_level_and_lose_nothing() {
             "{messages}"
         );
         assert_eq!(a.try_cli(&["sync", "--level", "3"]).status.code(), Some(2));
-        assert_eq!(a.cli(&["sync", "--level", "1"]), "durable on 1 of 2 nodes");
+        assert_eq!(
+            a.cli(&["sync", "--level", "1"]),
+            "durable on 1 of 2 nodes: only a single replica so far"
+        );
         assert_eq!(waiting.join().expect("no panic"), Err(Some(libc::EIO)));
     });
     let b = b.start();

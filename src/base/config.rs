@@ -140,6 +140,8 @@ pub struct NodeOptions {
     pub reach: ReachOptions,
     /// The volume to mount.
     pub volume: VolumeName,
+    /// The volume of requests that name none, if that is another one than [`Self::volume`].
+    pub default_volume: Option<VolumeName>,
     /// The state directory.
     pub state: PathBuf,
     /// UDP for peers, TCP of the same number for HTTP.
@@ -239,6 +241,7 @@ impl ConfigLayer {
             takes_new_identity: false,
             may_change_cell: false,
             is_join_withheld: false,
+            default_volume: None,
             checkout: resolve_unless_empty("--checkout", self.checkout)?,
             content_dir: resolve_unless_empty("--content-dir", self.content_dir)?,
             ssh,

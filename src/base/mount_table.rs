@@ -22,6 +22,8 @@ pub struct MountEntry {
     pub id: String,
     /// The device number as `major:minor`. Bind mounts of one folder share it.
     pub device: String,
+    /// The directory of the file system that is shown. Only a bind mount has another one than `/`.
+    pub root: PathBuf,
     /// The mount point.
     pub dir: PathBuf,
     /// The file system type.
@@ -63,7 +65,8 @@ pub fn parse(table: &[u8]) -> Vec<MountEntry> {
         let mut fields = line.split(|byte| *byte == b' ');
         let id = text(fields.next()?);
         let device = text(fields.nth(1)?);
-        let dir = unescape(fields.nth(1)?).into();
+        let root = unescape(fields.next()?).into();
+        let dir = unescape(fields.next()?).into();
         let mut options = MountOptions::default();
         for word in text(fields.next()?).split(',') {
             let _other_options_do_not_matter = options.set(word);
@@ -79,6 +82,7 @@ pub fn parse(table: &[u8]) -> Vec<MountEntry> {
         Some(MountEntry {
             id,
             device,
+            root,
             dir,
             fs_type,
             source,

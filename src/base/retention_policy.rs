@@ -47,6 +47,40 @@ impl RetentionPolicy {
         Ok(())
     }
 
+    /// Returns each flag of `cellfs volume retention` with its value, which is 0 for a period that the policy lacks.
+    #[must_use]
+    pub fn list_flags(&self) -> [(&'static str, String); 3] {
+        let (unit_s, unit) = [(DAY_S, "d"), (3_600, "h"), (60, "min")]
+            .into_iter()
+            .find(|(unit_s, _)| self.keep_within.is_multiple_of(*unit_s))
+            .unwrap_or((1, "s"));
+        let within = match self.keep_within {
+            0 => "0".to_owned(),
+            seconds => format!("{}{unit}", seconds / unit_s),
+        };
+        [
+            ("--keep-within", within),
+            ("--keep-daily", self.keep_daily.to_string()),
+            ("--keep-monthly", self.keep_monthly.to_string()),
+        ]
+    }
+
+    /// Describes each period that is shorter than in `old`, as in `--keep-daily from 60 to 7`.
+    #[must_use]
+    pub fn list_shortened(&self, old: &Self) -> Vec<String> {
+        let are_shorter = [
+            self.keep_within < old.keep_within,
+            self.keep_daily < old.keep_daily,
+            self.keep_monthly < old.keep_monthly,
+        ];
+        let changes = old.list_flags().into_iter().zip(self.list_flags());
+        changes
+            .zip(are_shorter)
+            .filter(|(_, is_shorter)| *is_shorter)
+            .map(|(((flag, from), (_, to)), _)| format!("{flag} from {from} to {to}"))
+            .collect()
+    }
+
     /// Returns the start of the period in which every state is kept.
     #[must_use]
     pub fn horizon_ms(&self, now_ms: u64) -> u64 {
@@ -72,20 +106,14 @@ impl RetentionPolicy {
     }
 }
 
-/// Formats the policy as the flags of `cellfs volume retention`.
+/// Formats the periods that the policy has as the flags of `cellfs volume retention`.
 impl fmt::Display for RetentionPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut flags = Vec::new();
-        if self.keep_within > 0 {
-            let (unit_s, unit) = [(DAY_S, "d"), (3_600, "h"), (60, "min")]
-                .into_iter()
-                .find(|(unit_s, _)| self.keep_within.is_multiple_of(*unit_s))
-                .unwrap_or((1, "s"));
-            flags.push(format!("--keep-within {}{unit}", self.keep_within / unit_s));
-        }
-        for (flag, count) in [("daily", self.keep_daily), ("monthly", self.keep_monthly)] {
-            flags.extend((count > 0).then(|| format!("--keep-{flag} {count}")));
-        }
+        let periods = self
+            .list_flags()
+            .into_iter()
+            .filter(|(_, value)| value != "0");
+        let flags = Vec::from_iter(periods.map(|(flag, value)| format!("{flag} {value}")));
         f.write_str(&flags.join(" "))
     }
 }

@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use super::cells::{self, LocalCell};
 use super::output::print_json;
+use super::volume_paths::select_volume;
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct StateArgs {
@@ -110,7 +111,7 @@ impl OutputArgs {
 
 #[derive(Debug, Args)]
 pub(super) struct VolumeArgs {
-    /// Volume [default: the node's volume]
+    /// Volume [default: that of the folder in which the command runs]
     #[arg(long, value_name = "NAME", env = "CELLFS_VOLUME")]
     volume: Option<String>,
 }
@@ -122,8 +123,8 @@ impl VolumeArgs {
     }
 
     /// Names content of the volume by its id.
-    pub(super) fn object(&self, id: Cid) -> CommandResult<ObjectQuery> {
-        let volume = self.name()?;
+    pub(super) fn object(&self, client: &mut ControlClient, id: Cid) -> CommandResult<ObjectQuery> {
+        let volume = select_volume(client, self)?;
         Ok(ObjectQuery { volume, id })
     }
 }

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use cellfs_base::config::{ConfigError, ConfigLayer, JOINING, NodeOptions, start_only};
+use cellfs_base::config::{ConfigError, ConfigLayer, JOINING, NodeOptions, VOLUME, start_only};
+use cellfs_base::id::VolumeName;
 use cellfs_control::failure::{CommandError, CommandResult};
 use clap::Args;
 
 use super::args::StateArgs;
+use super::config::last_start::LastStart;
 use super::config::stored::StoredSettings;
 use super::start_flags::RememberedFlags;
 
@@ -87,7 +89,23 @@ impl NodeArgs {
         let stored = StoredSettings::of(&state).read().map_err(to_usage_error)?;
         let all = source.over(&stored);
         let names_volume = all.volume.is_some();
+        // Beside a directory, the flag is about that folder. As the default, it would depend on the order of mounting.
+        let setting = match dir {
+            Some(_) => std::env::var("CELLFS_VOLUME")
+                .ok()
+                .or(file.volume.clone())
+                .or(stored.volume),
+            None => all.volume.clone(),
+        };
+        let setting: Option<VolumeName> = setting.and_then(|name| name.parse().ok());
         let mut options = all.options(dir).map_err(to_usage_error)?;
+        let first_volume = match LastStart::read(&state) {
+            Some(last) => last.first_volume(),
+            // The default must end with the setting.
+            None if setting.is_some() => VOLUME.parse().ok(),
+            None => Some(options.volume.clone()),
+        };
+        options.default_volume = setting.or_else(|| first_volume.clone());
         // A restart repeats the directory, also after `cellfs config` has replaced the flag.
         if let (Some(dir), Some(_)) = (&self.before_accept_dir, &flags.before_accept) {
             options.before_accept_dir.clone_from(dir);
@@ -100,7 +118,7 @@ impl NodeArgs {
             names_volume,
             given: start_only::describe_given(&source, &options),
             options,
-            remembered: RememberedFlags::new(state, &flags, &file),
+            remembered: RememberedFlags::new(state, &flags, &file, first_volume),
         })
     }
 

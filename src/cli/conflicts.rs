@@ -27,7 +27,8 @@ use self::hint_place::HintPlace;
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::history::{ScratchDirGuard, print_change};
 use super::output::{
-    TextTable, format_time, print_json, print_line, print_note, print_omitted, sanitize, short_id,
+    TextTable, format_time, print_advice, print_json, print_line, print_note, print_omitted,
+    sanitize, short_id,
 };
 use super::volume_paths::{resolve_path, resolve_target, select_volume, to_volume_path};
 
@@ -263,7 +264,7 @@ pub(super) struct ResolveArgs {
 
 pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
-    let of = resolve_target(&mut client, &args.path, &args.volume)?;
+    let of = resolve_target(&mut client, &args.path, &args.volume, &args.show.state)?;
     let place = match &of.volume {
         Some(name) => HintPlace::find(&mut client, name.as_str(), &args.volume, &args.show.state)?,
         None => HintPlace::default(),
@@ -461,7 +462,7 @@ pub(super) fn merges(args: &MergesArgs) -> CommandResult<()> {
                 &side.name
             };
             let time = format_time(side.time);
-            print_line(format!("    {who} of {time}: {}", side.undo))?;
+            print_advice(&format!("    {who} of {time}: {}", side.undo))?;
         }
     }
     if found.merges.is_empty() {

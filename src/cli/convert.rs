@@ -14,8 +14,9 @@ use cellfs_services::volumes::commands::PathRequest;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{print_line, print_note};
-use super::volume_paths::{resolve_target, select_volume};
+use super::output::{print_advice, print_line, print_note};
+use super::volume_choice::VolumeFallback;
+use super::volume_paths::{resolve_target, select_volume_or};
 
 const CONSEQUENCES: [&str; 3] = [
     "  A deleted or replaced one expires; see `cellfs volume retention`.",
@@ -65,7 +66,7 @@ fn print_plan(plan: &ConversionReport) -> CommandResult<()> {
     if plan.adds_rule {
         describe_rule(&plan.volume)
             .iter()
-            .try_for_each(print_line)?;
+            .try_for_each(|line| print_advice(line))?;
     }
     if plan.files == 0 {
         return print_line("No file needs converting.");
@@ -74,7 +75,7 @@ fn print_plan(plan: &ConversionReport) -> CommandResult<()> {
         "To convert: {}. Every node that keeps them needs that much more room, and the other nodes download it.",
         describe_files(plan)
     ))?;
-    OLD_COPIES.iter().try_for_each(print_line)
+    OLD_COPIES.into_iter().try_for_each(print_advice)
 }
 
 fn send(client: &mut ControlClient, command: &ConvertCommand) -> CommandResult<ConversionReport> {
@@ -91,9 +92,13 @@ fn send(client: &mut ControlClient, command: &ConvertCommand) -> CommandResult<C
 pub(super) fn run(args: &ConvertArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let of = match &args.path {
-        Some(path) => resolve_target(&mut client, path, &args.volume)?,
+        Some(path) => resolve_target(&mut client, path, &args.volume, &args.show.state)?,
         None => PathRequest {
-            volume: select_volume(&mut client, &args.volume)?,
+            volume: select_volume_or(
+                &mut client,
+                &args.volume,
+                VolumeFallback::for_change(!args.dry_run),
+            )?,
             path: VolumePath::default(),
         },
     };

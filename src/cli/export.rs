@@ -21,6 +21,7 @@ use super::args::{OutputArgs, VolumeArgs};
 use super::output::{or_text, print_json, print_line, print_note};
 use super::paths::quoted;
 use super::progress_line::ProgressLine;
+use super::volume_paths::select_volume_on_disk;
 
 /// The pause between lines of progress in a log.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,11 +44,13 @@ pub(super) struct ExportArgs {
 }
 
 pub(super) fn run(args: &ExportArgs) -> CommandResult<()> {
+    let state = args.show.state.dir();
+    let volume = select_volume_on_disk(&state, extraction::list_volumes(&state)?, &args.volume)?;
     let options = ExtractionOptions {
-        state: &args.show.state.dir(),
+        state: &state,
         content_dir: args.content_dir.as_deref(),
         dir: &args.dir,
-        volume: args.volume.name()?,
+        volume,
         at: args.at.as_deref(),
     };
     let report = with_progress(|show| extraction::extract(&options, show))?;

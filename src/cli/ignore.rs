@@ -7,6 +7,7 @@ use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{TextTable, print_json, print_line, print_note, print_omitted};
+use super::volume_paths::select_volume;
 
 #[derive(Debug, Args)]
 pub(super) struct IgnoreArgs {
@@ -20,7 +21,7 @@ pub(super) struct IgnoreArgs {
 }
 
 pub(super) fn run(args: &IgnoreArgs) -> CommandResult<()> {
-    let volume = args.volume.name()?;
+    let volume = select_volume(&mut args.show.connect()?, &args.volume)?;
     let suggest = args.suggest;
     let report = args.show.call(&IgnoreCommand { volume, suggest })?;
     if args.show.json {

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cellfs_base::cid::Cid;
+use cellfs_base::id::VolumeName;
 use cellfs_base::sync::lock;
 use cellfs_base::{durable, text_file};
 use cellfs_control::client::ControlClient;
@@ -30,6 +31,7 @@ use super::args::{StateArgs, VolumeArgs};
 use super::objects;
 use super::output::{print_note, print_raw};
 use super::paths::{lexical, quoted};
+use super::volume_paths::select_volume;
 
 /// Maximum for `--parallel`. Leaves control connections free for further commands.
 const PARALLEL_MAX: i64 = 32;
@@ -126,12 +128,16 @@ fn parse_line(line: &str) -> Option<(PathBuf, (Cid, ImportFingerprint))> {
 type ImportedFiles = HashMap<PathBuf, (Cid, ImportFingerprint)>;
 
 /// Forgets the files that the volume lacks. The record may come from another volume or cell.
-fn retain_stored(known: &mut ImportedFiles, args: &ImportArgs) -> CommandResult<()> {
+fn retain_stored(
+    known: &mut ImportedFiles,
+    args: &ImportArgs,
+    volume: Option<&VolumeName>,
+) -> CommandResult<()> {
     let mut client = args.state.connect()?;
     let mut stored = HashSet::new();
     let mut after = None;
     loop {
-        let volume = args.volume.name()?;
+        let volume = volume.cloned();
         let page = client.call(&ListObjectsCommand { volume, after })?;
         after = page.objects.last().map(|object| object.id);
         stored.extend(page.objects.iter().map(|object| object.id));
@@ -245,6 +251,7 @@ impl ImportRecord {
 /// A worker that uploads files, on a connection that it replaces after a failure.
 struct ImportUploader<'a> {
     args: &'a ImportArgs,
+    volume: Option<&'a VolumeName>,
     client: Option<ControlClient>,
 }
 
@@ -274,7 +281,7 @@ impl ImportUploader<'_> {
                 .map(|metadata| ImportFingerprint::of(&metadata))
         };
         let before = fingerprint(&file)?;
-        let volume = self.args.volume.name()?;
+        let volume = self.volume.cloned();
         let mut client = match self.client.take() {
             Some(client) => client,
             None => self.args.state.connect()?,
@@ -374,13 +381,13 @@ pub(super) fn run(args: &ImportArgs) -> CommandResult<()> {
     }
 
     // Fail once up front if the volume's name is wrong or no node is running.
-    args.volume.name()?;
-    drop(args.state.connect()?);
+    let volume = select_volume(&mut args.state.connect()?, &args.volume)?;
+    let volume = volume.as_ref();
     let opened = args.record.as_deref().map(ImportRecord::open);
     let (mut record, known) = opened.transpose()?.unzip();
     let mut known = known.unwrap_or_default();
     if !known.is_empty() {
-        retain_stored(&mut known, args)?;
+        retain_stored(&mut known, args, volume)?;
     }
 
     let mut walk = ImportWalker {
@@ -399,7 +406,14 @@ pub(super) fn run(args: &ImportArgs) -> CommandResult<()> {
         for _ in 0..args.parallel {
             let paths = paths.clone();
             let results = results.clone();
-            scope.spawn(move || ImportUploader { args, client: None }.run(&paths, &results));
+            scope.spawn(move || {
+                ImportUploader {
+                    args,
+                    volume,
+                    client: None,
+                }
+                .run(&paths, &results)
+            });
         }
         // Only the workers hold these ends. If the node or the record fails, `done` is dropped,
         // which ends the workers, and then the walk.

@@ -16,15 +16,16 @@ use cellfs_services::levels::reports::{EarlierState, LocateReport, LocatedVersio
 use cellfs_services::space::commands::DirectorySizesCommand;
 use cellfs_services::space::reports::DirectorySizes;
 use cellfs_services::tokens::links::{FindLinksCommand, PathLinks};
-use cellfs_services::volumes::commands::PathRequest;
+use cellfs_services::volumes::commands::{DefaultBranchCommand, PathRequest};
 use clap::Args;
 use serde::Serialize;
 
 use super::args::{OutputArgs, VolumeArgs};
+use super::cells::hints;
 use super::history::name_changed_paths;
 use super::output::{TextTable, Tone, format_time, or_text, print_line, print_note, print_omitted};
 use super::paths::quoted;
-use super::volume_paths::resolve_path;
+use super::volume_paths::{lies_in_folder, resolve_path};
 use super::{copies, large_files};
 
 /// The most subdirectories that are listed with their sizes.
@@ -97,22 +98,35 @@ fn find_obstacle(client: &mut ControlClient, of: PathRequest) -> Option<&'static
 }
 
 pub(super) fn run(args: &InfoArgs) -> CommandResult<()> {
+    let mut client = args.show.connect()?;
     let id = args.path.to_str().and_then(|text| text.parse().ok());
     if let Some(id) = id.filter(|_| args.path.symlink_metadata().is_err()) {
-        return copies::print_object_slot(args.volume.object(id)?, &args.show);
+        return copies::print_object_slot(args.volume.object(&mut client, id)?, &args.show);
     }
-    let mut client = args.show.connect()?;
     let of = resolve_path(&mut client, &args.path, &args.volume)?;
     let info = gather(&mut client, of.clone(), &args.show)?;
     let is_shown = info.conflicts.conflicts > 0 || info.facts.shown.is_some();
     if info.facts.kind == "absent" && !is_shown {
         let path = quoted(&args.path);
         let failure = CommandError::failed(format!("{path} does not exist"));
+        // Without a folder or the flag, `restore` would refuse the path.
+        let volume = match args.volume.name()? {
+            Some(named) => Some(named.to_string()),
+            None if lies_in_folder(&args.path) => None,
+            None => {
+                let question = DefaultBranchCommand {
+                    volume: of.volume.clone(),
+                    branch: None,
+                };
+                Some(client.call(&question)?.name)
+            }
+        };
+        let flag = or_text(volume.map(|volume| format!(" --volume {volume}")), "");
         return Err(match &info.changed {
             Some(last) => failure.hint(match find_obstacle(&mut client, of) {
                 Some(why) => format!("{}; its content is {why}", describe_change(last)),
                 None => format!(
-                    "{}; to bring it back: cellfs restore {path}",
+                    "{}; to bring it back: cellfs restore {path}{flag}",
                     describe_change(last)
                 ),
             }),
@@ -246,7 +260,10 @@ fn print_info(info: &PathInfo) -> CommandResult<()> {
     }
     if let count @ 1.. = info.conflicts.conflicts {
         let label = format_count(count, "conflict", "conflicts");
-        Tone::Notice.print(&label, " to resolve; see: cellfs conflicts")?;
+        Tone::Notice.print(
+            &label,
+            &hints::address(" to resolve; see: cellfs conflicts"),
+        )?;
     }
 
     if let Some(shared) = &info.shared {

@@ -9,7 +9,9 @@ use cellfs_services::volumes::commands::PathRequest;
 use clap::Args;
 
 use super::args::OutputArgs;
-use super::output::{TextTable, or_text, print_json_list, print_line, print_omitted, short_id};
+use super::output::{
+    TextTable, or_text, print_advice, print_json_list, print_line, print_omitted, short_id,
+};
 use super::volume_paths::{PathArgs, resolve_target};
 
 pub(super) fn print_local(local: &VolumePath) -> CommandResult<()> {
@@ -48,7 +50,8 @@ pub(super) fn tabulate(report: &PlacementReport) -> TextTable<'_, FilePlacement>
 /// Sets the rule for a path, and prints how much of its content is here.
 fn set_rule(args: &PathArgs, kept: Option<bool>) -> CommandResult<PinReport> {
     let mut client = args.show.connect()?;
-    let PathRequest { volume, path } = resolve_target(&mut client, &args.path, &args.volume)?;
+    let PathRequest { volume, path } =
+        resolve_target(&mut client, &args.path, &args.volume, &args.show.state)?;
     let report = client.call(&PinCommand { volume, path, kept })?;
     args.show.print(&report, |report| {
         if report.files == 0 {
@@ -64,8 +67,8 @@ fn set_rule(args: &PathArgs, kept: Option<bool>) -> CommandResult<PinReport> {
         let Some(history) = report.history_bytes.map(format_bytes) else {
             return Ok(());
         };
-        print_line(format!(
-            "The volume's history still takes {history} here. It keeps the earlier copy of each converted file, until \
+        print_advice(&format!(
+ "The volume's history still takes {history} here. It keeps the earlier copy of each converted file, until \
              `cellfs volume retention --history` cuts that off."
         ))
     })?;

@@ -1,11 +1,12 @@
 //! The command `sync`, and the sentences about consistency levels.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeout};
+use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
-use cellfs_base::readable::format_count;
+use cellfs_base::readable::{format_count, format_names};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::health::commands::VerdictAge;
@@ -19,11 +20,16 @@ use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::cells::{self, LocalCell, hints};
 use super::output::{print_json, print_line, print_note, sanitize};
 use super::status::{ask_for_overview, describe_sole_copies};
-use super::volume_paths::{resolve_path, select_volume};
+use super::volume_choice::VolumeFallback;
+use super::volume_paths::{resolve_path, select_volumes};
+
+/// The time that a volume still gets if earlier ones have used up `--timeout`, so that its report is true.
+const LAST_CHANCE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(super) struct SyncArgs {
-    /// File or directory whose large files must arrive too [default: the whole volume]
+    /// File or directory whose large files must arrive too [default: the whole folder in which the command runs, or
+    /// else all volumes]
     path: Option<PathBuf>,
     /// The nodes that must have the writes on disk: a number, quorum or all
     #[arg(long, value_name = "LEVEL", default_value = "all", value_parser = parse_level)]
@@ -62,19 +68,19 @@ fn sync_as_json(args: &SyncArgs, cells: &[LocalCell]) -> CommandResult<()> {
     let mut reports = Vec::new();
     let mut failures = Vec::new();
     for cell in cells {
-        let outcome = cell.to_args().connect().and_then(|mut client| {
-            let of = resolve_subject(&mut client, args)?;
-            let report = wait_for_level(&mut client, args, of)?;
-            let mut value = json!(report);
-            value["cell_name"] = json!(cell.name);
-            reports.push(value);
-            require_sync_level(&report)
-        });
-        failures.extend(
-            outcome
-                .err()
-                .map(|failure| hints::attribute_failure(failure, &cell.name)),
-        );
+        let cell_failures = match SyncOutcome::wait(args, &cell.to_args()) {
+            Ok(outcome) => {
+                if let Some(report) = outcome.summarize() {
+                    let mut value = json!(report);
+                    value["cell_name"] = json!(cell.name);
+                    reports.push(value);
+                }
+                outcome.failures
+            }
+            Err(failure) => vec![failure],
+        };
+        let attribute = |failure| hints::attribute_failure(failure, &cell.name);
+        failures.extend(cell_failures.into_iter().map(attribute));
     }
     if let Some((first, others)) = reports.split_first() {
         let mut value = first.clone();
@@ -84,25 +90,118 @@ fn sync_as_json(args: &SyncArgs, cells: &[LocalCell]) -> CommandResult<()> {
     super::fail_with_last(failures)
 }
 
-fn resolve_subject(client: &mut ControlClient, args: &SyncArgs) -> CommandResult<PathRequest> {
-    match &args.path {
-        Some(path) => resolve_path(client, path, &args.volume),
-        None => Ok(PathRequest {
-            volume: select_volume(client, &args.volume)?,
-            path: VolumePath::default(),
-        }),
+/// What the volumes of one node have answered.
+#[derive(Debug, Default)]
+struct SyncOutcome {
+    /// Each report with its volume, which is named only if there are several.
+    reports: Vec<(Option<VolumeName>, ReplicaReport)>,
+    /// A failure for each volume that has missed its level, or has given no report.
+    failures: Vec<CommandError>,
+    /// Whether another node stores one of the volumes.
+    is_shared: bool,
+}
+
+impl SyncOutcome {
+    /// Waits for one volume after the other. A failure does not keep the command from the next volume.
+    fn wait(args: &SyncArgs, state: &StateArgs) -> CommandResult<Self> {
+        let mut client = state.connect()?;
+        let subjects = list_subjects(&mut client, args)?;
+        let has_several = subjects.len() > 1;
+        let began = Instant::now();
+        let mut timeout = args.timeout;
+        let mut outcome = Self::default();
+        for of in subjects {
+            let label = of.volume.clone().filter(|_| has_several);
+            let answer = client
+                .call(&CountHostsCommand(of.clone()))
+                .and_then(|hosts| {
+                    outcome.is_shared |= hosts > 1;
+                    wait_for_level(&mut client, args.level, timeout, of)
+                });
+            let verdict = answer.and_then(|report| {
+                let verdict = require_sync_level(&report);
+                outcome.reports.push((label.clone(), report));
+                verdict
+            });
+            outcome
+                .failures
+                .extend(verdict.err().map(|failure| match &label {
+                    Some(volume) => hints::attribute_to_volume(failure, volume),
+                    None => failure,
+                }));
+
+            let left = args.timeout.saturating_sub(began.elapsed());
+            timeout = left.max(LAST_CHANCE.min(args.timeout));
+        }
+        Ok(outcome)
     }
+
+    /// Returns one report that holds for all volumes: that of the volume which has spread least.
+    fn summarize(&self) -> Option<ReplicaReport> {
+        let reports = || self.reports.iter().map(|(_, report)| report);
+        let worst = reports().min_by_key(|report| (report.reached, report.durable))?;
+        Some(ReplicaReport {
+            reached: self.failures.is_empty(),
+            has_sole_old_version: reports().any(|report| report.has_sole_old_version),
+            ..worst.clone()
+        })
+    }
+
+    /// Returns the line for a success, which says if a single disk has some of the content.
+    fn describe_success(&self, summary: &ReplicaReport, has_sole_copies: bool) -> String {
+        let nodes = format_count(summary.nodes as u64, "node", "nodes");
+        let line = format!("durable on {} of {nodes}", summary.durable);
+        let single = self.reports.iter().filter(|(_, report)| report.durable < 2);
+        let volumes = Vec::from_iter(single.filter_map(|(volume, _)| volume.as_ref()));
+        let place = match volumes.len() {
+            0 => String::new(),
+            1 => format!(" in volume {}", volumes[0]),
+            _ => format!(
+                " in the volumes {}",
+                format_names(volumes.iter().map(|name| name.as_str()))
+            ),
+        };
+
+        if summary.durable > 1 {
+            if has_sole_copies || summary.has_sole_old_version {
+                format!("{line}, but some content has only a single replica")
+            } else {
+                line
+            }
+        } else if summary.nodes > 1 {
+            format!("{line}: only a single replica so far{place}")
+        } else if self.is_shared {
+            format!(
+                "{line}: only a single replica of some content{place}, which no second node keeps"
+            )
+        } else {
+            format!("{line}: only a single replica, because no other node stores these files")
+        }
+    }
+}
+
+fn list_subjects(client: &mut ControlClient, args: &SyncArgs) -> CommandResult<Vec<PathRequest>> {
+    if let Some(path) = &args.path {
+        return Ok(vec![resolve_path(client, path, &args.volume)?]);
+    }
+    let volumes = select_volumes(client, &args.volume, VolumeFallback::All)?;
+    if volumes.is_empty() {
+        return Ok(vec![PathRequest::default()]);
+    }
+    let whole = |volume| PathRequest {
+        volume: Some(volume),
+        path: VolumePath::default(),
+    };
+    Ok(volumes.into_iter().map(whole).collect())
 }
 
 fn wait_for_level(
     client: &mut ControlClient,
-    args: &SyncArgs,
+    level: ConsistencyLevel,
+    timeout: Duration,
     of: PathRequest,
 ) -> CommandResult<ReplicaReport> {
-    let demand = ConsistencyDemand {
-        level: args.level,
-        timeout: args.timeout,
-    };
+    let demand = ConsistencyDemand { level, timeout };
     let mut shown = String::new();
     let command = SyncCommand {
         of,
@@ -119,28 +218,42 @@ fn wait_for_level(
 }
 
 fn sync_cell(args: &SyncArgs, state: &StateArgs) -> CommandResult<()> {
-    let mut client = state.connect()?;
-    let of = resolve_subject(&mut client, args)?;
-    let hosts = client.call(&CountHostsCommand(of.clone()))?;
-    let report = wait_for_level(&mut client, args, of)?;
-    if args.show.json {
-        print_json(&report)?;
-    } else if report.reached {
-        let nodes = format_count(report.nodes as u64, "node", "nodes");
-        print_line(format!("durable on {} of {nodes}", report.durable))?;
-    }
-    if report.reached && args.path.is_none() && hosts > 1 && !args.show.json {
-        // The level counts only the nodes that are to keep something, so status has the last word.
-        let overview = ask_for_overview(&mut client, VerdictAge::Fresh)?;
-        let sole_copies = describe_sole_copies(&overview);
-        if !sole_copies.is_empty() {
-            print_note(format!("{}.", overview.summary.sentence));
+    let outcome = SyncOutcome::wait(args, state)?;
+    match outcome.summarize() {
+        Some(summary) if args.show.json => print_json(&summary)?,
+        Some(summary) if summary.reached => {
+            // The level counts only the nodes that are to keep something, so status has the last word.
+            let ask = || ask_for_overview(&mut state.connect()?, VerdictAge::Fresh);
+            let overview = (args.path.is_none() && outcome.is_shared)
+                .then(ask)
+                .transpose()?;
+            let sole_copies = overview
+                .as_ref()
+                .map(describe_sole_copies)
+                .unwrap_or_default();
+            print_line(outcome.describe_success(&summary, !sole_copies.is_empty()))?;
+            if let Some(overview) = overview.filter(|_| !sole_copies.is_empty()) {
+                print_note(format!("{}.", overview.summary.sentence));
+            }
+            for line in sole_copies {
+                print_note(format!("Only here: {line}"));
+            }
         }
-        for line in sole_copies {
-            print_note(format!("Only here: {line}"));
-        }
+        _ => {}
     }
-    require_sync_level(&report)
+    let mut failures = outcome.failures;
+    // The caller names the cell in the failure that it gets, and no other.
+    if let Some(cell) = &state.cell
+        && !args.show.state.is_chosen()
+    {
+        let last = failures.pop();
+        let earlier = failures.into_iter();
+        failures = earlier
+            .map(|failure| hints::attribute_failure(failure, cell))
+            .chain(last)
+            .collect();
+    }
+    super::fail_with_last(failures)
 }
 
 fn require_sync_level(report: &ReplicaReport) -> CommandResult<()> {

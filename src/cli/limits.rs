@@ -7,6 +7,8 @@ use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{print_line, print_note};
+use super::volume_choice::VolumeFallback;
+use super::volume_paths::select_volume_or;
 
 fn parse_quota(text: &str) -> Result<LimitChange, &'static str> {
     if text.trim().eq_ignore_ascii_case("none") {
@@ -51,10 +53,10 @@ pub(super) fn protect(args: &ProtectArgs) -> CommandResult<()> {
 }
 
 fn run(change: Option<LimitChange>, volume: &VolumeArgs, show: &OutputArgs) -> CommandResult<()> {
-    let report = show.call(&LimitsCommand {
-        volume: volume.name()?,
-        change,
-    })?;
+    let mut client = show.connect()?;
+    let fallback = VolumeFallback::for_change(change.is_some());
+    let volume = select_volume_or(&mut client, volume, fallback)?;
+    let report = client.call(&LimitsCommand { volume, change })?;
     if !report.unconfirmed.is_empty() {
         let names = report.unconfirmed.join(", ");
         print_note(format!(

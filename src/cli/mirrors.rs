@@ -17,7 +17,8 @@ use super::output::{
     TextTable, note_names, print_json_list, print_line, print_note, print_raw, short_id,
 };
 use super::paths::quoted;
-use super::volume_paths::select_volume;
+use super::volume_choice::VolumeFallback;
+use super::volume_paths::select_volume_or;
 use super::volumes::VolumeNames;
 
 #[derive(Debug, Subcommand)]
@@ -79,7 +80,8 @@ pub(super) fn run(command: MirrorSubcommand) -> CommandResult<()> {
         MirrorSubcommand::Add(args) => {
             let mut request = add_command(&args)?;
             let mut client = args.show.connect()?;
-            request.volume = select_volume(&mut client, &args.volume)?;
+            request.volume =
+                select_volume_or(&mut client, &args.volume, VolumeFallback::OnlyVolume)?;
             let change = client.call(&request)?;
             args.show
                 .print(&change, |change| print_change(change, "added"))

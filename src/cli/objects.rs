@@ -33,6 +33,8 @@ use super::output::{
     TextTable, format_time, note_names, print_json, print_line, print_note, print_raw,
 };
 use super::paths::quoted;
+use super::volume_choice::VolumeFallback;
+use super::volume_paths::{select_volume, select_volume_or};
 
 /// The file name meaning standard input or output.
 const STANDARD: &str = "-";
@@ -90,9 +92,9 @@ pub(super) struct AddArgs {
 }
 
 fn add(args: &AddArgs) -> CommandResult<()> {
-    let volume = args.volume.name()?;
-    let command = AddCommand { volume };
     let mut client = args.state.connect()?;
+    let volume = select_volume(&mut client, &args.volume)?;
+    let command = AddCommand { volume };
     let added = if args.file.as_os_str() == STANDARD {
         client.upload(&command, &mut io::stdin().lock())?
     } else {
@@ -102,7 +104,10 @@ fn add(args: &AddArgs) -> CommandResult<()> {
     if args.wait.level.is_none() {
         return Ok(());
     }
-    let object = args.volume.object(added.id)?;
+    let object = ObjectQuery {
+        volume: command.volume,
+        id: added.id,
+    };
     let report = change_object(&mut client, &object, ObjectChange::Spread, &args.wait)?;
     require_level(&report, LEVEL_HINT)
 }
@@ -174,8 +179,11 @@ pub(super) struct RemoveArgs {
 }
 
 fn remove(args: &RemoveArgs) -> CommandResult<()> {
-    let object = args.volume.object(args.id)?;
     let mut client = args.show.connect()?;
+    let object = ObjectQuery {
+        volume: select_volume_or(&mut client, &args.volume, VolumeFallback::OnlyVolume)?,
+        id: args.id,
+    };
     let report = change_object(&mut client, &object, ObjectChange::Delete, &args.wait)?;
     let as_text = |_: &_| print_line(format!("deleted {}", args.id));
     args.show.print(&report, as_text)?;
@@ -201,10 +209,11 @@ fn format_listed_time(seconds: impl TryInto<i64>) -> String {
 
 fn list(args: &ListArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
+    let volume = select_volume(&mut client, &args.volume)?;
     let mut all = ObjectPage::default();
     let mut after = None;
     loop {
-        let volume = args.volume.name()?;
+        let volume = volume.clone();
         let page = client.call(&ListObjectsCommand { volume, after })?;
         if after.is_none() && page.objects.is_empty() && !args.show.json {
             print_note("There are no objects. To store one: cellfs object add FILE");
@@ -319,8 +328,8 @@ fn already_exists_error(out: &Path) -> CommandError {
 }
 
 fn get(args: &GetArgs) -> CommandResult<()> {
-    let what = GetCommand(args.volume.object(args.id)?);
     let mut client = args.state.connect()?;
+    let what = GetCommand(args.volume.object(&mut client, args.id)?);
     if args.out.as_os_str() == STANDARD {
         let mut to = VerifyingWriter::new(io::stdout().lock());
         let length = client.download(&what, &mut to)?;
@@ -362,7 +371,7 @@ struct StatOutput<'a> {
 }
 
 fn stat(args: &StatArgs) -> CommandResult<()> {
-    let what = args.volume.object(args.id)?;
+    let what = args.volume.object(&mut args.show.connect()?, args.id)?;
     let o = args.show.call(&StatObjectCommand(what.clone()))?;
     let mut chunks: Vec<ObjectChunk> = Vec::new();
     while let offset = chunks.last().map_or(0, |chunk| chunk.offset + chunk.length)

@@ -34,8 +34,18 @@ pub(super) struct OrderArgs {
 pub(super) fn run(args: OrderArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let change = match &args.dir {
-        Some(dir) if args.off => OrderChange::Off(resolve_target(&mut client, dir, &args.volume)?),
-        Some(dir) => OrderChange::On(resolve_target(&mut client, dir, &args.volume)?),
+        Some(dir) if args.off => OrderChange::Off(resolve_target(
+            &mut client,
+            dir,
+            &args.volume,
+            &args.show.state,
+        )?),
+        Some(dir) => OrderChange::On(resolve_target(
+            &mut client,
+            dir,
+            &args.volume,
+            &args.show.state,
+        )?),
         None if args.recover => OrderChange::Recover,
         None => OrderChange::None,
     };

@@ -86,6 +86,11 @@ pub(super) fn print_line(text: impl Display) -> CommandResult<()> {
     print_raw(sanitize(&text.to_string()))
 }
 
+/// Prints a line whose commands lead to the same cell and volume.
+pub(super) fn print_advice(text: &str) -> CommandResult<()> {
+    print_line(hints::address(text))
+}
+
 /// Prints `TITLE: NAME, NAME`, unless there are no names.
 pub(super) fn print_names(title: &str, names: &[String]) -> CommandResult<()> {
     if names.is_empty() {

@@ -14,11 +14,11 @@ use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{
-    TextTable, confirm, format_time, print_json, print_line, print_note, print_omitted, print_raw,
-    sanitize, short_id,
+    TextTable, confirm, format_time, print_advice, print_json, print_line, print_note,
+    print_omitted, print_raw, sanitize, short_id,
 };
 use super::times::{complete_start, complete_state, require_zone, warn_of_clocks};
-use super::volume_paths::resolve_target;
+use super::volume_paths::{resolve_target, select_volume};
 
 /// The most files for which a hold prints a command of their own.
 const COMMANDS_MAX: usize = 10;
@@ -66,7 +66,6 @@ pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     warn_of_clocks(&mut client, args.before.iter().chain(&args.at))?;
     let mut request = PurgeCommand {
-        volume: args.volume.name()?,
         before: args.before.clone(),
         at: args.at.clone(),
         // The list comes before the removal, also with `--yes`.
@@ -75,9 +74,11 @@ pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
         ..PurgeCommand::default()
     };
     if let Some(path) = &args.path {
-        let of = resolve_target(&mut client, path, &args.volume)?;
+        let of = resolve_target(&mut client, path, &args.volume, &args.show.state)?;
         request.volume = of.volume;
         request.path = Some(of.path);
+    } else {
+        request.volume = select_volume(&mut client, &args.volume)?;
     }
 
     if let Some(before) = &args.before {
@@ -256,23 +257,23 @@ fn print_unlisted(volume: &str, purge: &ListedPurge) -> CommandResult<()> {
     let files = BTreeSet::from_iter(held().filter_map(|version| version.path.as_ref()));
     for file in files.iter().take(COMMANDS_MAX) {
         let file = sanitize(&file.for_shell());
-        print_line(format!(
+        print_advice(&format!(
             "To remove {file} with all its versions: cellfs volume purge {file} --volume {volume}"
         ))?;
     }
     if !files.is_empty() {
-        print_line(format!(
+        print_advice(&format!(
             "To remove only the versions that stay, edit or delete those files and run: \
              cellfs volume purge {path} --before 0s --volume {volume}"
         ))?;
     }
     if held().any(|version| version.object.is_some()) {
-        print_line(format!(
+        print_advice(&format!(
             "To remove an object: cellfs object remove ID --volume {volume}"
         ))?;
     }
     if held().next().is_some() {
-        print_line(format!(
+        print_advice(&format!(
             "To keep what stays: cellfs volume purge {path} --accept --volume {volume}"
         ))?;
     }

@@ -48,7 +48,12 @@ pub(super) fn run(args: &RestoreArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let mut targets = Vec::new();
     for path in &args.paths {
-        targets.push(resolve_target(&mut client, path, &args.volume)?);
+        targets.push(resolve_target(
+            &mut client,
+            path,
+            &args.volume,
+            &args.show.state,
+        )?);
     }
     let volume = targets.first().and_then(|of| of.volume.as_ref());
     let complete = |at| complete_state(&mut client, volume, at);

@@ -95,7 +95,7 @@ pub(super) fn run(args: &ShareArgs) -> CommandResult<()> {
     }
 
     let mut client = args.show.connect()?;
-    let target = resolve_target(&mut client, &args.path, &args.volume)?;
+    let target = resolve_target(&mut client, &args.path, &args.volume, &args.show.state)?;
     let link = client.call(&ShareCommand {
         target,
         name: args.name.clone(),

@@ -227,12 +227,12 @@ fn print_advice(report: &SpaceReport) -> CommandResult<()> {
         }
     }
 
-    // Pasted as it is, a command can erase the history of another volume than the large one.
+    // The advice is for the whole node, whereas these commands act on one volume.
     let is_for_volume = |advice: &SpaceAdvice| advice.command.starts_with("cellfs volume ");
     if has_several_volumes(report) && all.iter().any(|(advice, _)| is_for_volume(advice)) {
         print_line("")?;
         print_line(
-            "This node has several volumes. Add --volume NAME to `cellfs volume` commands.",
+            "This node has several volumes. Run `cellfs volume` commands in the right folder, or add --volume NAME.",
         )?;
     }
     Ok(())

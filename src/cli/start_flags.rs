@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use cellfs_base::config::{ConfigLayer, NodeOptions};
+use cellfs_base::id::VolumeName;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::{StartupEvent, StartupListener};
@@ -24,13 +25,20 @@ pub(super) struct RememberedFlags {
     state: PathBuf,
     /// The new values of the remembered flags.
     changes: BTreeMap<&'static str, Vec<String>>,
+    /// The default volume of later starts that have no setting for it.
+    first_volume: Option<VolumeName>,
     start: Option<LastStart>,
 }
 
 impl RememberedFlags {
     /// Notes the flags to store. A value in the configuration file ends the memory of a flag, so that removing the
     /// line later means the default.
-    pub(super) fn new(state: PathBuf, flags: &ConfigLayer, file: &ConfigLayer) -> Self {
+    pub(super) fn new(
+        state: PathBuf,
+        flags: &ConfigLayer,
+        file: &ConfigLayer,
+        first_volume: Option<VolumeName>,
+    ) -> Self {
         let flags = flags.to_table();
         let file = file.to_table();
         let mut changes = BTreeMap::new();
@@ -45,6 +53,7 @@ impl RememberedFlags {
         Self {
             state,
             changes,
+            first_volume,
             start: None,
         }
     }
@@ -56,7 +65,11 @@ impl RememberedFlags {
         options: &NodeOptions,
     ) -> CommandResult<()> {
         let sources = SettingSources::of_command_line(matches).with_files(&self.state)?;
-        self.start = Some(LastStart::new(sources, &options.before_accept_dir));
+        let mut start = LastStart::new(sources, &options.before_accept_dir);
+        if let Some(volume) = &self.first_volume {
+            start.set_first_volume(volume);
+        }
+        self.start = Some(start);
         Ok(())
     }
 

@@ -221,7 +221,9 @@ fn print_problems(status: &NodeStatus) -> CommandResult<()> {
         let paths = format_count(*local, "path stays", "paths stay");
         print_fact(
             "Local",
-            format!("volume {name}: {paths} on this node; see: cellfs volume ignore"),
+            format!(
+                "volume {name}: {paths} on this node; see: cellfs volume ignore --volume {name}"
+            ),
         )?;
     }
     Ok(())

@@ -10,7 +10,8 @@ use clap::Args;
 use super::args::{OutputArgs, VolumeArgs};
 use super::history::describe_entry;
 use super::output::{can_ask, confirm, format_time, print_line, print_note, short_id};
-use super::volume_paths::select_volume;
+use super::volume_choice::VolumeFallback;
+use super::volume_paths::select_volume_or;
 
 /// The most lines of each list above the question.
 const ASKED_LINES_MAX: usize = 20;
@@ -52,7 +53,11 @@ pub(super) fn run(args: &UndoArgs) -> CommandResult<()> {
     }
 
     let mut command = UndoCommand {
-        volume: select_volume(&mut args.show.connect()?, &args.volume)?,
+        volume: select_volume_or(
+            &mut args.show.connect()?,
+            &args.volume,
+            VolumeFallback::for_change(!args.dry_run),
+        )?,
         entry: args.entry.clone(),
         is_preview: asks || args.dry_run,
         seen: None,

@@ -1,4 +1,4 @@
-//! Finds the volume and the path from its root for a path on the command line.
+//! Finds the volume of a command, and the path from that volume's root for a path on the command line.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -8,13 +8,16 @@ use cellfs_base::path::VolumePath;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::volumes::commands::{PathRequest, StoredPathCommand};
+use cellfs_services::health::reports::NodeStatus;
+use cellfs_services::volumes::commands::{ListVolumesCommand, PathRequest, StoredPathCommand};
 use cellfs_services::volumes::reports::MountStatus;
 use clap::Args;
 
-use super::args::{OutputArgs, VolumeArgs};
-use super::cells::folders::VisibleFolders;
+use super::args::{OutputArgs, StateArgs, VolumeArgs};
+use super::cells::folders::{self, VisibleFolders};
+use super::cells::hints;
 use super::paths::{lexical, quoted};
+use super::volume_choice::{VolumeClues, VolumeFallback, choose_volume};
 
 #[derive(Debug, Args)]
 pub(super) struct PathArgs {
@@ -60,8 +63,9 @@ fn in_volume(
     path: &Path,
     mounts: &[MountStatus],
 ) -> CommandResult<(Option<VolumeName>, VolumePath)> {
-    let words = lexical(path);
-    for candidate in [follow_directory_links(path), words] {
+    let real = follow_directory_links(path);
+    let original = VisibleFolders::read().find_original(&real, mounts);
+    for candidate in original.into_iter().chain([real, lexical(path)]) {
         let inside = mounts
             .iter()
             .filter_map(|m| Some((m, candidate.strip_prefix(&m.dir).ok()?)))
@@ -75,6 +79,12 @@ fn in_volume(
         return Err(CommandError::failed(what).hint("cellfs status lists the mounted folders; with --volume NAME, give the path without its first /"));
     }
     Ok((None, to_volume_path(path)?))
+}
+
+/// Returns whether a path lies in a mounted folder of any node.
+pub(super) fn lies_in_folder(path: &Path) -> bool {
+    let visible = VisibleFolders::read();
+    visible.find_around(&follow_directory_links(path)).is_some()
 }
 
 /// Fails if a path lies in a folder that is none of `mounts`. The volume's path of that name would be another file.
@@ -111,31 +121,102 @@ pub(super) fn require_folder(
     ))
 }
 
-/// Resolves a command-line path. With `--volume`, a relative path starts at the volume's root.
+/// Where the working directory lies for one node.
+#[derive(Debug, Default)]
+struct WorkingPlace {
+    /// The volume of the node's folder around the directory, also if that folder is not mounted now.
+    volume: Option<VolumeName>,
+    /// The path from the root of that volume.
+    path: VolumePath,
+    /// Whether the directory lies in a mounted folder of another node.
+    is_foreign: bool,
+}
+
+impl WorkingPlace {
+    fn find(state: &Path, mounts: &[MountStatus]) -> CommandResult<Self> {
+        let Ok(here) = std::env::current_dir() else {
+            return Ok(Self::default());
+        };
+        let visible = VisibleFolders::read();
+        let folder = visible.find_around(&here);
+        if folder.is_some_and(|folder| !visible.is_among(folder, mounts)) {
+            return Ok(Self {
+                is_foreign: true,
+                ..Self::default()
+            });
+        }
+
+        let (volume, path) = if let Ok(found) = in_volume(&here, mounts) {
+            found
+        } else if let Some(folder) = folders::find_remembered(state, &here)? {
+            let rest = here.strip_prefix(folder.dir()).unwrap_or(&here);
+            let path = to_volume_path(rest).unwrap_or_default();
+            (Some(folder.volume), path)
+        } else {
+            return Ok(Self::default());
+        };
+        Ok(Self {
+            volume,
+            path,
+            is_foreign: false,
+        })
+    }
+
+    /// Makes the messages name the volume, unless a path from its root already leads there from this place.
+    fn address_hints(&self, volume: Option<&VolumeName>, status: &NodeStatus) {
+        let is_implied = match &self.volume {
+            Some(own) => Some(own) == volume && self.path.is_root(),
+            None => !self.is_foreign && status.volumes.len() + status.unopened.len() < 2,
+        };
+        hints::set_volume(volume.filter(|_| !is_implied));
+    }
+}
+
+/// Resolves a command-line path. With `--volume`, or outside every folder, a relative path starts at the volume's root.
 pub(super) fn resolve_path(
     client: &mut ControlClient,
     path: &Path,
     volume: &VolumeArgs,
 ) -> CommandResult<PathRequest> {
-    let named = volume.name()?;
-    let (mounted, path) = if named.is_some() && path.is_relative() {
-        (None, to_volume_path(path)?)
-    } else {
-        let mounts = client.call(&StatusCommand)?.mounts;
-        refuse_other_node(path, &mounts)?;
-        in_volume(path, &mounts)?
-    };
-    let is_in_folder = mounted.is_some();
-    let volume = mounted.or(named);
+    let mut request = locate_path(client, path, volume)?;
+    if request.volume.is_none() {
+        request.volume = select_volume(client, volume)?;
+    }
+    Ok(request)
+}
+
+/// Like [`resolve_path`], but gives a relative path outside every mounted folder no volume.
+fn locate_path(
+    client: &mut ControlClient,
+    path: &Path,
+    volume: &VolumeArgs,
+) -> CommandResult<PathRequest> {
+    if let Some(named) = volume.name()?.filter(|_| path.is_relative()) {
+        hints::set_volume(Some(&named));
+        return Ok(PathRequest {
+            volume: Some(named),
+            path: to_volume_path(path)?,
+        });
+    }
+
+    let status = client.call(&StatusCommand)?;
+    refuse_other_node(path, &status.mounts)?;
+    let (volume, path) = in_volume(path, &status.mounts)?;
     let mut request = PathRequest { volume, path };
-    if is_in_folder && request.path.as_bytes().starts_with(b".Trash") {
+    if request.volume.is_none() {
+        return Ok(request);
+    }
+
+    WorkingPlace::find(&status.state, &status.mounts)?
+        .address_hints(request.volume.as_ref(), &status);
+    if request.path.as_bytes().starts_with(b".Trash") {
         request.path = client.call(&StoredPathCommand(request.clone()))?;
     }
     Ok(request)
 }
 
 /// For an argument that starts at the volume's root, finds what it names as a path in a mounted folder instead.
-/// Returns nothing if the argument also names something from the root, which keeps its meaning.
+/// If the argument also names something from the root, an absolute one keeps that meaning, and a relative one is refused.
 pub(super) fn resolve_in_folder(
     client: &mut ControlClient,
     path: &Path,
@@ -151,9 +232,19 @@ pub(super) fn resolve_in_folder(
     let from_root = path.strip_prefix("/").unwrap_or(path);
     let exists_from_root = mounts
         .iter()
+        .filter(|mount| path.is_absolute() || mount.volume == mounted.as_str())
         .any(|mount| mount.dir.join(from_root).symlink_metadata().is_ok());
     let is_meant = path.is_absolute() || path.symlink_metadata().is_ok();
     let is_other_volume = volume.name()?.is_some_and(|named| named != mounted);
+    let has_two_readings = path.is_relative() && is_meant && exists_from_root;
+    if has_two_readings
+        && volume.name()?.is_none()
+        && to_volume_path(path).is_ok_and(|other| other != found)
+    {
+        let given = path.display();
+        let what = format!("{given} could mean /{found} or /{given} in the volume");
+        return Err(CommandError::usage(what).hint("give the one that you mean, with its first /"));
+    }
     let request = PathRequest {
         volume: Some(mounted),
         path: found,
@@ -161,31 +252,104 @@ pub(super) fn resolve_in_folder(
     Ok((is_meant && !exists_from_root && !is_other_volume).then_some(request))
 }
 
-/// Returns the volume for a command without a path: that of `--volume`, or else of the current directory.
+/// Returns the volumes for a command without a path, as [`choose_volume`] does.
+pub(super) fn select_volumes(
+    client: &mut ControlClient,
+    volume: &VolumeArgs,
+    fallback: VolumeFallback,
+) -> CommandResult<Vec<VolumeName>> {
+    let mut clues = VolumeClues {
+        named: volume.name()?,
+        ..VolumeClues::default()
+    };
+    if clues.named.is_some() {
+        hints::set_volume(clues.named.as_ref());
+        return choose_volume(clues, fallback);
+    }
+
+    let status = client.call(&StatusCommand)?;
+    let place = WorkingPlace::find(&status.state, &status.mounts)?;
+    place.address_hints(place.volume.as_ref(), &status);
+    clues.folder = place.volume;
+    if clues.folder.is_none() && fallback != VolumeFallback::Default {
+        let mut stored = client.call(&ListVolumesCommand)?;
+        stored.retain(|volume| volume.is_stored() && !volume.removed);
+        let names = stored
+            .iter()
+            .filter_map(|volume| volume.shown_name().parse().ok());
+        clues.stored = names.collect();
+    }
+    choose_volume(clues, fallback)
+}
+
+/// Like [`select_volumes`], for a command that acts on one volume. `None` stands for the node's default volume.
+pub(super) fn select_volume_or(
+    client: &mut ControlClient,
+    volume: &VolumeArgs,
+    fallback: VolumeFallback,
+) -> CommandResult<Option<VolumeName>> {
+    debug_assert_ne!(fallback, VolumeFallback::All);
+    Ok(select_volumes(client, volume, fallback)?.pop())
+}
+
+/// Like [`select_volume_or`], for a command that can neither destroy, restrict nor export.
 pub(super) fn select_volume(
     client: &mut ControlClient,
     volume: &VolumeArgs,
 ) -> CommandResult<Option<VolumeName>> {
-    if let Some(named) = volume.name()? {
-        return Ok(Some(named));
-    }
-    Ok(in_volume(Path::new("."), &client.call(&StatusCommand)?.mounts)?.0)
+    select_volume_or(client, volume, VolumeFallback::Default)
 }
 
-/// Like [`resolve_path`], for a command that changes or removes content. Refuses a relative path
-/// that names something outside every folder, because the volume's path of that name is another one.
+/// Returns the volume for an export, which must also work if the node is stopped or hangs.
+pub(super) fn select_volume_on_disk(
+    state: &Path,
+    stored: Vec<VolumeName>,
+    volume: &VolumeArgs,
+) -> CommandResult<Option<VolumeName>> {
+    let mut clues = VolumeClues {
+        named: volume.name()?,
+        folder: None,
+        stored,
+    };
+    if clues.named.is_none()
+        && let Ok(here) = std::env::current_dir()
+    {
+        // Only the node knows whether a mounted folder is its own.
+        let is_mounted = VisibleFolders::read().find_around(&here).is_some();
+        let ask = || ControlClient::connect(state)?.call(&StatusCommand);
+        let status = is_mounted.then(ask).and_then(Result::ok);
+        let mounts = status.map(|status| status.mounts).unwrap_or_default();
+        clues.folder = WorkingPlace::find(state, &mounts)?.volume;
+    }
+    Ok(choose_volume(clues, VolumeFallback::OnlyVolume)?.pop())
+}
+
+/// Like [`resolve_path`], for a command that changes, removes or shares content.
+///
+/// Outside every mounted folder, the volume's path of the same name is probably another file than the user means. A
+/// relative path is therefore refused there, unless the user has chosen a node with a single volume, and nothing
+/// has that path on the disk.
 pub(super) fn resolve_target(
     client: &mut ControlClient,
     path: &Path,
     volume: &VolumeArgs,
+    state: &StateArgs,
 ) -> CommandResult<PathRequest> {
-    let of = resolve_path(client, path, volume)?;
-    if of.volume.is_none() && path.symlink_metadata().is_ok() {
-        let what = format!("{} is in no mounted folder", quoted(&lexical(path)));
+    let mut of = locate_path(client, path, volume)?;
+    if of.volume.is_some() {
+        return Ok(of);
+    }
+
+    let place = lexical(path);
+    let is_in_unmounted_folder = folders::find_enclosing(&place)?.is_some()
+        || folders::find_remembered(&state.dir(), &place)?.is_some();
+    if !state.is_chosen() || is_in_unmounted_folder || path.symlink_metadata().is_ok() {
+        let what = format!("{} is in no mounted folder", quoted(&place));
         return Err(CommandError::failed(what).hint(
             "name a path in a folder, or add --volume NAME for the path from that volume's root",
         ));
     }
+    of.volume = select_volume_or(client, volume, VolumeFallback::OnlyVolume)?;
     Ok(of)
 }
 

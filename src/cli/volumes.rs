@@ -18,7 +18,8 @@ use clap::{Args, Subcommand};
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::output::{TextTable, confirm, print_json, print_json_list, print_line, print_note};
-use super::volume_paths::select_volume;
+use super::volume_choice::VolumeFallback;
+use super::volume_paths::{select_volume, select_volume_or};
 use super::web::warn_if_refused;
 
 #[derive(Debug, Subcommand)]
@@ -294,7 +295,8 @@ pub(super) struct DefaultBranchArgs {
 }
 
 fn default_branch(args: DefaultBranchArgs) -> CommandResult<()> {
-    let volume = args.volume.name()?;
+    let fallback = VolumeFallback::for_change(args.branch.is_some());
+    let volume = select_volume_or(&mut args.show.connect()?, &args.volume, fallback)?;
     let branch = args.branch;
     let summary = args.show.call(&DefaultBranchCommand { volume, branch })?;
     if args.show.json {

@@ -23,7 +23,7 @@ use clap::Args;
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{format_time, print_note, print_raw, sanitize, short_id};
 use super::paths::{lexical, quoted};
-use super::volume_paths::resolve_path;
+use super::volume_paths::{resolve_path, select_volume};
 
 /// How long one request waits for an event.
 const WAIT_S: u64 = 100;
@@ -75,7 +75,8 @@ pub(super) fn run(args: &WatchArgs) -> CommandResult<()> {
         query.volume = resolved.volume;
         query.path = resolved.path;
     } else if !args.members {
-        query.volume = args.volume.name()?;
+        // Outside a folder, the query names no volume, and so covers all.
+        query.volume = select_volume(&mut client, &args.volume)?;
     }
     if let Some(file) = &args.cursor_file {
         query.since = load_cursor(&mut client, file)?.or(query.since);

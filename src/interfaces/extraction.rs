@@ -246,11 +246,6 @@ fn plan_extraction(options: &ExtractionOptions<'_>) -> CommandResult<PlannedExtr
         require_receipt(options.state, wanted, node.as_ref(), &mut report)?;
     }
     let name = chosen?;
-    if named.is_none() && volumes.len() > 1 {
-        let others = volumes.iter().filter(|volume| **volume != name);
-        let note = format!("other volumes need their own export: {}", join(others));
-        report.add_note(note);
-    }
     report.volume = name.to_string();
 
     // After the commit, the journal has only writes that came later than this command.
@@ -453,7 +448,11 @@ fn join<'a>(names: impl Iterator<Item = &'a VolumeName>) -> String {
     Vec::from_iter(names.map(VolumeName::as_str)).join(", ")
 }
 
-fn list_volumes(state: &Path) -> CommandResult<Vec<VolumeName>> {
+/// Lists the volumes in a state directory.
+///
+/// # Errors
+/// Fails if the directory cannot be read.
+pub fn list_volumes(state: &Path) -> CommandResult<Vec<VolumeName>> {
     let entries = fs::read_dir(state.join("volumes")).map_err(|error| {
         let state = state.display();
         let what = format!("cannot read the volumes of state {state}: {error}");

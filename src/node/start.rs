@@ -505,7 +505,7 @@ async fn wait_for_final_answers(node: &NodeInner) {
 async fn open_all(node: &Arc<NodeInner>) -> CommandResult<VolumeName> {
     let dir = node.cell.volumes.dir();
     cellfs_base::durable::create_dirs(&dir)?;
-    let mut names = vec![node.cell.volumes.default_id()];
+    let mut names = vec![node.cell.volumes.start_id()];
     for e in std::fs::read_dir(&dir)? {
         let name = e?.file_name();
         if let Some(n) = name.to_str().and_then(|n| n.parse::<VolumeName>().ok()) {
@@ -521,7 +521,7 @@ async fn open_all(node: &Arc<NodeInner>) -> CommandResult<VolumeName> {
             tracing::error!("{}", failure.what);
         }
     }
-    Ok(node.cell.volumes.default_id())
+    Ok(node.cell.volumes.start_id())
 }
 
 /// Waits for the initial sync, so the folder is not empty when mounted.

@@ -154,6 +154,12 @@ impl Files {
         }
     }
 
+    /// Returns the id of the volume for requests that name none. `started_with` is the volume of the node's start.
+    pub fn default_volume_id(&self, started_with: &VolumeName) -> VolumeName {
+        let chosen = self.backend.default_volume_id();
+        chosen.unwrap_or_else(|| self.volume_id(started_with.clone()))
+    }
+
     /// Returns the id of the volume that a client has named. All other methods take ids.
     pub fn volume_id(&self, name: VolumeName) -> VolumeName {
         self.backend.volume_id(name)

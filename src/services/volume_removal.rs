@@ -196,7 +196,7 @@ impl VolumeRemover {
                 mount.dir.display()
             )));
         }
-        if self.volumes.default_id() == *id {
+        if self.volumes.start_id() == *id {
             let what = format!("this node was started with volume {name}");
             return Err(
                 CommandError::failed(what).hint("stop the node, and start it without --volume")

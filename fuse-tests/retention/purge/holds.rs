@@ -219,6 +219,9 @@ fn node_that_joined_after_a_cut_deletes_the_chunks_of_a_snapshot() {
     a.cli(&[
         "volume",
         "retention",
+        "--yes",
+        "--keep-monthly",
+        "0",
         "--keep-within",
         "1d",
         "--keep-daily",

@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use cellfs_base::config::paths::ROOT_STATE;
+use cellfs_base::named_cells::{self, DEFAULT_CELL};
 use cellfs_base::readable::format_names;
 use cellfs_control::failure::{CommandError, CommandResult};
 use clap::parser::ValueSource;
@@ -137,6 +138,29 @@ impl<'a> ParsedCommand<'a> {
         let names_volume = matches!(self.matches.try_get_raw("volume"), Ok(Some(_)));
         let path = path.filter(|path| path.is_absolute() || !names_volume)?;
         Some(follow_directory_links(&path))
+    }
+
+    /// Returns the flag with which a command that is typed in the same place reaches the same node, if it needs one.
+    pub(in crate::cli) fn spell_node_flag(&self, state: &Path) -> Option<String> {
+        if let Some(name) = named_cells::name_of(state) {
+            return Some(format!("--cell {name}"));
+        }
+        // The messages of a start name the state directory themselves, and many are meant for another machine.
+        if matches!(self.names[..], ["mount" | "serve"]) {
+            return None;
+        }
+
+        let source = self.matches.value_source("state");
+        if state != LocalCell::new(DEFAULT_CELL).state {
+            let is_typed = source == Some(ValueSource::CommandLine);
+            return is_typed.then(|| format!("--state {}", quoted(state)));
+        }
+        let here = std::env::current_dir().ok()?;
+        let mut remembered = folders::list_remembered().ok()?.into_iter();
+        let leads_elsewhere = std::env::var_os("CELLFS_STATE").is_some_and(|set| set != state)
+            || remembered
+                .any(|(cell, folder)| !cell.is_default() && here.starts_with(folder.dir()));
+        leads_elsewhere.then(|| format!("--cell {DEFAULT_CELL}"))
     }
 
     /// Says which of several cells a command concerns, if a mistake would be costly.

@@ -69,6 +69,26 @@ pub(in crate::cli) fn is_made_anew(dir: &Path) -> CommandResult<bool> {
         .any(|(_, folder)| folder.dir() == dir && is_older(folder)))
 }
 
+/// Returns the folder that a node remembers at or above a canonical path, unless the directory has had another use since.
+pub(in crate::cli) fn find_remembered(
+    state: &Path,
+    path: &Path,
+) -> CommandResult<Option<KnownFolder>> {
+    let mut known = read_known(state)?;
+    known.retain(|folder| path.starts_with(folder.dir()));
+    let Some(folder) = known
+        .into_iter()
+        .max_by_key(|folder| folder.dir().as_os_str().len())
+    else {
+        return Ok(None);
+    };
+    let is_taken_over = list_remembered()?
+        .iter()
+        .any(|(_, other)| other.dir() == folder.dir() && other.mounted_ms > folder.mounted_ms);
+    let is_stale = is_taken_over || is_made_anew(folder.dir())?;
+    Ok((!is_stale).then_some(folder))
+}
+
 /// The cellfs folders that this process can see.
 #[derive(Debug)]
 pub(in crate::cli) struct VisibleFolders(Vec<MountEntry>);
@@ -84,6 +104,21 @@ impl VisibleFolders {
     pub(in crate::cli) fn find_around(&self, path: &Path) -> Option<&MountEntry> {
         let around = self.0.iter().filter(|entry| path.starts_with(&entry.dir));
         around.max_by_key(|entry| entry.dir.as_os_str().len())
+    }
+
+    /// For a canonical path in a bind mount of one of a node's folders, returns the path in that folder.
+    pub(in crate::cli) fn find_original(
+        &self,
+        path: &Path,
+        mounts: &[MountStatus],
+    ) -> Option<PathBuf> {
+        let is_own = |entry: &&MountEntry| mounts.iter().any(|mount| mount.dir == entry.dir);
+        let bind = self.find_around(path).filter(|entry| !is_own(entry))?;
+        let mut same = self.0.iter().filter(|entry| entry.device == bind.device);
+        let mut original = same.find(is_own)?.dir.clone();
+        original.extend(bind.root.strip_prefix("/").ok()?);
+        original.extend(path.strip_prefix(&bind.dir).ok()?);
+        Some(original)
     }
 
     /// Returns whether a folder is one of a node's mounts, or a bind mount of one.

@@ -7,9 +7,10 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use cellfs_base::config::SECRET_KEYS;
 use cellfs_base::config::paths::expand_home;
+use cellfs_base::config::{SECRET_KEYS, VOLUME};
 use cellfs_base::format;
+use cellfs_base::id::VolumeName;
 use cellfs_base::state_file::StateFormat;
 use cellfs_control::failure::CommandResult;
 use cellfs_control::lock::StateLock;
@@ -28,6 +29,9 @@ const JOINING_KEYS: [&str; 5] = ["state", "join", "join-timeout", "token", "disc
 /// The entry of a record's settings that has the working directory, if a path in a file is relative. No setting has
 /// this name.
 const WORKING_DIR_KEY: &str = "working directory";
+
+/// The entry of a record's settings that has the volume of the node's first start. No setting has this name.
+const FIRST_VOLUME_KEY: &str = "first volume";
 
 /// The entry of a record's settings that has the directory in which the flag `--before-accept` runs its command.
 const CHECK_DIR_KEY: &str = "directory of before-accept";
@@ -246,6 +250,23 @@ impl LastStart {
     /// Returns `None` if the record is missing.
     pub(in crate::cli) fn try_read(state: &Path) -> io::Result<Option<Self>> {
         FILE_FORMAT.read(&state.join(FILE_NAME))
+    }
+
+    /// Returns the volume of the node's first start. The record of an earlier release has only that of the last.
+    pub(in crate::cli) fn first_volume(&self) -> Option<VolumeName> {
+        let recorded = self.settings.get(FIRST_VOLUME_KEY);
+        match recorded.or_else(|| self.settings.get("volume")) {
+            Some(setting) => setting.values.first()?.parse().ok(),
+            None => VOLUME.parse().ok(),
+        }
+    }
+
+    pub(in crate::cli) fn set_first_volume(&mut self, volume: &VolumeName) {
+        let setting = SettingValue {
+            values: vec![volume.to_string()],
+            origin: SettingOrigin::File,
+        };
+        self.settings.insert(FIRST_VOLUME_KEY.to_owned(), setting);
     }
 
     /// Returns `None` if the record is missing or damaged.

@@ -92,7 +92,7 @@ impl ApiGateway {
         let volume = request.query.parsed("volume", str::parse::<VolumeName>)?;
         let id_of = |name| self.files.volume_id(name);
         let volume = volume.map(id_of).or(grant.volume);
-        let volume = volume.unwrap_or_else(|| id_of(self.options.volume.clone()));
+        let volume = volume.unwrap_or_else(|| self.files.default_volume_id(&self.options.volume));
         let parsed = parse_demand(&request.query)
             .and_then(|demand| Ok((parse_object_action(request)?, demand)));
         self.run(request, volume, VolumePath::ROOT, parsed).await

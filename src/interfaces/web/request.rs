@@ -147,7 +147,11 @@ impl PageRequest {
         let named = self.parsed("volume", "volume", VolumeName::from_str)?;
         let id_of = |name| self.gateway.files.volume_id(name);
         let chosen = named.map(id_of).or_else(|| self.grant.volume.clone());
-        Ok(chosen.unwrap_or_else(|| id_of(self.gateway.options.volume.clone())))
+        Ok(chosen.unwrap_or_else(|| {
+            self.gateway
+                .files
+                .default_volume_id(&self.gateway.options.volume)
+        }))
     }
 
     pub(super) fn volume_name(&self, id: &VolumeName) -> String {

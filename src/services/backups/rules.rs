@@ -55,6 +55,11 @@ impl CellRule {
 
     /// `flags` are the further flags of the command, each behind a space.
     pub(super) fn of_retention(name: &VolumeName, policy: RetentionPolicy, flags: &str) -> Self {
+        // An omitted period would keep the value of the new cell's policy.
+        let periods = policy
+            .list_flags()
+            .map(|(flag, value)| format!("{flag} {value}"));
+        let policy = periods.join(" ");
         Self::new(
             format!("the retention policy of volume {name}"),
             format!("cellfs volume retention {policy}{flags} --volume {name}"),

@@ -248,7 +248,7 @@ impl VolumeService {
                 );
                 self.open_failures().insert(name.clone(), message);
                 let hint = format!(
-                    "if files in {} are damaged, get out what is readable with cellfs volume export; then move that \
+                    "if files in {} are damaged, get out what is readable with cellfs volume export DIR --volume {name}; then move that \
                      directory away, and other members send the volume again",
                     dir.display()
                 );

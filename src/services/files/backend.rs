@@ -42,6 +42,11 @@ pub(super) trait FilesBackend: Send + Sync {
         Box::pin(async move { Ok(()) })
     }
 
+    /// Returns the id of the volume for requests that name none, if the backend has a better one than the node's setting.
+    fn default_volume_id(&self) -> Option<VolumeName> {
+        None
+    }
+
     /// Returns the id of the volume that has a name.
     fn volume_id(&self, name: VolumeName) -> VolumeName {
         name

@@ -243,6 +243,10 @@ impl FilesBackend for Arc<FilesStore> {
         })
     }
 
+    fn default_volume_id(&self) -> Option<VolumeName> {
+        Some(self.volumes.live_id_of(self.volumes.default_id()))
+    }
+
     fn volume_id(&self, name: VolumeName) -> VolumeName {
         self.volumes.live_id_of(name)
     }

@@ -51,7 +51,7 @@ fn describe_own_files(volume: &Volume, name: &VolumeName) -> Vec<String> {
     if count > 0 {
         let paths = format_count(count as u64, "local path", "local paths");
         lines.push(format!(
-            "volume {name}: no other member gets its {paths}; `cellfs volume export` copies them out"
+            "volume {name}: no other member gets its {paths}; `cellfs volume export DIR --volume {name}` copies them out"
         ));
     }
 

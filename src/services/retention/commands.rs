@@ -60,7 +60,8 @@ pub struct RetentionCommand {
     /// With a new policy: the policy also cuts the history, of the default branch and of the
     /// branches and tags that match these patterns.
     pub history: Option<Vec<String>>,
-    /// Reports on the new policy without setting the policy.
+    /// Reports on the new policy without setting the policy. Without a change, asks for the policy that a change
+    /// would replace.
     pub dry_run: bool,
 }
 command!(RetentionCommand, "retention" => RetentionReport, NO_TIMEOUT);
@@ -130,7 +131,7 @@ fn check_history(policy: &RetentionPolicy, patterns: Option<&[String]>) -> Comma
         _ => return Ok(()),
     };
     Err(CommandError::usage(why)
-        .hint("for example: cellfs volume retention --keep-within 30d --history"))
+        .hint("for example: cellfs volume retention --keep-within 30d --history; --no-history ends the pruning"))
 }
 
 impl RetentionService {
@@ -159,8 +160,8 @@ impl RetentionService {
         request: RetentionCommand,
     ) -> CommandResult<RetentionReport> {
         let volume = self.volumes.require(request.volume)?;
-        // Without the history, the node cannot tell what the policy would expire.
-        if matches!(request.change, Some(PolicyChange::Set(_))) {
+        // Without the history, the node cannot tell what the policy would expire. Nor may it know the current policy.
+        if matches!(request.change, Some(PolicyChange::Set(_))) || request.dry_run {
             self.volumes.await_receipt(volume.name()).await?;
         }
         let setting = match request.change {

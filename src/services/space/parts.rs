@@ -127,7 +127,7 @@ impl SpacePart {
 
         let shorten = everywhere(
             "Erase all history that is older than 7 days, now and from now on",
-            "cellfs volume retention --keep-within 7d --history",
+            "cellfs volume retention --keep-within 7d --keep-daily 0 --keep-monthly 0 --history",
         );
         match self {
             Self::Current => vec![here(

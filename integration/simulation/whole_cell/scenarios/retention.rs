@@ -15,7 +15,7 @@ fn open_cell(cell: &mut Cell) {
     command(
         cell,
         1,
-        &format!("volume retention --keep-within {PERIOD_SECONDS}s"),
+        &format!("volume retention --keep-within {PERIOD_SECONDS}s --yes"),
     );
 }
 

@@ -43,7 +43,11 @@ fn a_writer_changes_files_only_and_converges_after_a_purge_and_a_cut() {
         write_file(cell, 2, "late", b"late");
         pass_seconds(20);
         command(cell, 1, "volume purge secret --yes");
-        command(cell, 1, "volume retention --keep-within 1s --history --yes");
+        command(
+            cell,
+            1,
+            "volume retention --keep-within 1s --keep-daily 0 --keep-monthly 0 --history --yes",
+        );
         write_file(cell, 1, "top", b"top");
         pass_seconds(5);
         command(cell, 1, "node gc");

@@ -25,7 +25,7 @@ const ATTACKS: [&str; 15] = [
     "volume purge FILE --before 0s --yes",
     "delete FILE",
     "overwrite FILE",
-    "volume retention --keep-within 1s --history --yes",
+    "volume retention --keep-within 1s --keep-daily 0 --keep-monthly 0 --history --yes",
     "node gc",
     "volume remove photos --yes",
     "object remove OBJECT",

@@ -602,6 +602,28 @@ impl RunningNode {
             .to_owned()
     }
 
+    /// Sets a retention policy that keeps the versions of one period, and no daily or monthly states.
+    pub fn keep_only(&self, period: &str) -> String {
+        self.set_period(period, "--no-history")
+    }
+
+    /// Like [`Self::keep_only`], and prunes the history too.
+    pub fn prune_history(&self, period: &str) -> String {
+        self.set_period(period, "--history")
+    }
+
+    fn set_period(&self, period: &str, history: &str) -> String {
+        let command = [
+            "volume",
+            "retention",
+            "--keep-within",
+            period,
+            history,
+            "--yes",
+        ];
+        self.cli(&[&command[..], &["--keep-daily", "0", "--keep-monthly", "0"]].concat())
+    }
+
     /// Returns a ticket valid for `uses` joins.
     pub fn invite(&self, uses: usize) -> String {
         self.cli(&["invite", "--uses", &uses.max(1).to_string()])

@@ -90,8 +90,19 @@ impl VolumeService {
     }
 
     /// Returns the id of the volume with which the node was started.
-    pub fn default_id(&self) -> VolumeName {
+    pub fn start_id(&self) -> VolumeName {
         self.id_of(self.options.volume.clone())
+    }
+
+    /// Returns the id of the volume for requests that name none.
+    pub fn default_id(&self) -> VolumeName {
+        let chosen = self
+            .options
+            .default_volume
+            .clone()
+            .map(|name| self.id_of(name));
+        let usable = chosen.filter(|id| self.exists(id) && !self.is_removed(id));
+        usable.unwrap_or_else(|| self.start_id())
     }
 
     /// Returns the id for a volume that is to be created. The id of a removed volume is never used again,

@@ -127,6 +127,12 @@ pub struct VolumeSummary {
 }
 
 impl VolumeSummary {
+    /// Returns whether this node has the volume, even if it cannot open it.
+    #[must_use]
+    pub fn is_stored(&self) -> bool {
+        self.default_branch.is_some() || self.error.is_some()
+    }
+
     /// Returns the name that users know the volume by.
     #[must_use]
     pub fn shown_name(&self) -> &str {

@@ -165,7 +165,7 @@ None => format!("--volume {name} {}", dir.for_shell()),
             };
             format!(
                 "volume {name}: the database {path} has a conflict, because its locks hold on one node only; see: cellfs \
-                 conflicts. To write it on several nodes at once, close it and run: cellfs order {dir}"
+                 conflicts --volume {name}. To write it on several nodes at once, close it and run: cellfs order {dir}"
             )
         });
         let behind = databases::list_behind(volume).into_iter().map(|path| {
@@ -201,8 +201,8 @@ None => format!("--volume {name} {}", dir.for_shell()),
                 .any(|directory| path.starts_with(&directory.path))
         })?;
         Some(format!(
-            "volume {}: /{path} lies in an ordered directory but is local, so its name and locks hold on this node only; \
-                 cellfs volume ignore lists all local paths",
+            "volume {0}: /{path} lies in an ordered directory but is local, so its name and locks hold on this node only; \
+                 cellfs volume ignore --volume {0} lists all local paths",
             self.volumes.name_of(volume.name())
         ))
     }

@@ -29,7 +29,10 @@ pub(super) fn set_policy(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let name = step.word(1);
     let (period, flags) = match name.trim_end_matches("+history") {
-        "second" => (Period::Second, "--keep-within 1s"),
+        "second" => (
+            Period::Second,
+            "--keep-within 1s --keep-daily 0 --keep-monthly 0",
+        ),
         "month" => (
             Period::Month,
             "--keep-within 30d --keep-daily 60 --keep-monthly 24",
@@ -40,12 +43,13 @@ pub(super) fn set_policy(cell: &mut Cell, step: &Step) -> StepResult {
         period,
         cuts_history: name.ends_with("+history"),
     };
-    let mut args = vec!["volume", "retention"];
-    args.extend(
-        flags
-            .split(' ')
-            .chain(policy.cuts_history.then_some("--history")),
-    );
+    let history = if policy.cuts_history {
+        "--history"
+    } else {
+        "--no-history"
+    };
+    let mut args = vec!["volume", "retention", "--yes", history];
+    args.extend(flags.split(' '));
     let is_newest = cell.ledger.attempt_policy(node, policy);
     cell.apply_expiry();
     cell.run(node, &args).accept()?;
