@@ -337,7 +337,6 @@ fn snapshots_and_restore_preserve_acls() {
     setfacl(&["-b"], &node.at("d/f"));
     setfacl(&["-b"], &node.at("d"));
     fs::rename(node.at("d/f"), node.at("d/g")).expect("moved");
-    fs::remove_file(node.at("d/g")).expect("removed");
     node.wait_committed();
     let then = node.at(format!(".cellfs/at/{first}/d"));
     assert_eq!(
@@ -347,6 +346,8 @@ fn snapshots_and_restore_preserve_acls() {
     // The mode bits apply to users without an ACL entry.
     assert!(can_read(OTHER, &then.join("f")));
     assert!(!can_read(USER, &then.join("f")));
+    fs::remove_file(node.at("d/g")).expect("removed");
+    node.wait_committed();
     let d = node.at("d").display().to_string();
     node.cli(&["restore", &d, "--at", &first]);
     wait_until(SOON, || node.at("d/f").exists(), || "not there".into());

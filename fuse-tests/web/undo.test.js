@@ -120,3 +120,67 @@ test("a token sees the entries below its path, and cannot undo", async () => {
   }
   assert.equal(read("pie.txt"), "x\n");
 });
+
+test("an entry shows a new file among many deletions, and its undo never folds a removal", async () => {
+  change("laptop", "mkdir burst; touch burst/a{10..29}; sleep 6");
+  change("desktop", "rm burst/a*; touch burst/z{10..29}");
+  await go(page, "history?path=burst");
+  assert.match(await rows("desktop").innerText(), /Added\s+burst\/z10/);
+  await follow(rows("desktop").getByRole("link", { name: "Undo" }));
+  assert.equal(await page.locator("#removals li:visible").count(), 20);
+  await inspectWithoutFlags("undo-removals");
+});
+
+test("the restore of a directory lists its removals, and asks again if there are more", async () => {
+  await go(page, "history?path=burst");
+  await follow(rows("laptop").getByRole("link", { name: "Open" }));
+  await follow(link("Restore"));
+  assert.equal(await page.locator("#removals li:visible").count(), 20);
+  await inspectWithoutFlags("restore-removals");
+  change("desktop", "echo unseen > burst/unseen");
+  await follow(button("Restore"));
+  assert.match(await mainText(), /nothing was restored yet.*burst\/unseen/s);
+  await follow(button("Restore"));
+  await untilFile("desktop", "burst/unseen", null);
+});
+
+test("a version from before a move is restored to the present path", async () => {
+  for (const script of ["mkdir old; echo first > old/n.txt", "echo second > old/n.txt", "mv old new"]) change("laptop", script);
+  await go(page, "history?path=new/n.txt");
+  assert.match(await rows("Moved").innerText(), /old\/n.txt to new\/n.txt/);
+  await follow(link("Open").last());
+  const version = page.url();
+  await follow(link("Back to the current version"));
+  assert.match(await mainText(), /second/);
+  await page.goto(version);
+  await follow(link("Restore"));
+  await follow(button("Restore"));
+  await untilFile("desktop", "new/n.txt", "first\n");
+
+  change("laptop", "echo third > new/n.txt");
+  await go(page, "history?path=new/n.txt");
+  await follow(rows("Edited").last().getByRole("link", { name: "Changes" }));
+  await follow(link("Restore the version before"));
+  await follow(button("Restore"));
+  await untilFile("desktop", "new/n.txt", "first\n");
+  assert.equal(fs.existsSync(at("laptop", "old")), false);
+});
+
+test("a directory that has changed since the question is not deleted", async () => {
+  change("laptop", "mkdir -p doomed/deep/empty; echo 1 > doomed/deep/seen");
+  for (const script of ["echo 2 > doomed/deep/unseen", "echo 3 > doomed/deep/seen"]) {
+    await go(page, "delete?path=doomed");
+    change("desktop", script);
+    await button("Delete").click();
+    await page.getByText("has changed in the meantime").waitFor();
+  }
+  await go(page, "delete?path=doomed");
+  await follow(button("Delete"));
+  await untilFile("desktop", "doomed/deep/seen", null);
+
+  await go(page, "deleted");
+  assert.match(await mainText(), /doomed\/deep\/empty\//);
+  await follow(link("Restore the whole directory"));
+  await follow(button("Restore"));
+  assert.deepEqual(fs.readdirSync(at("laptop", "doomed/deep")).sort(), ["empty", "seen", "unseen"]);
+});

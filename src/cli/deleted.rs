@@ -8,12 +8,14 @@ use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_control::failure::CommandResult;
 use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::history::commands::DeletedFilesCommand;
-use cellfs_services::history::reports::{DeletedFiles, DeletedRef, RestorableFile};
+use cellfs_services::history::reports::{DeletedFiles, RestorableFile};
 use cellfs_services::volumes::reports::MountStatus;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{TextTable, format_time, or_text, print_json, print_line, print_note};
+use super::output::{
+    TextTable, format_time, or_text, print_advice, print_json, print_line, print_note,
+};
 use super::paths::{lexical, quoted};
 use super::times::complete_start;
 use super::volume_paths::{resolve_path, select_volume};
@@ -63,16 +65,17 @@ pub(super) fn run(args: &DeletedArgs) -> CommandResult<()> {
         let since = or_text(args.since.as_ref().map(|_| " in that period"), "");
         print_note(format!("No files were deleted from {place}{since}."));
     } else {
-        print_table(&deleted)?;
+        print_table(&deleted, args.limit)?;
         let mounts = client.call(&StatusCommand)?.mounts;
         print_restore_commands(args, &deleted, &mounts)?;
     }
     let volume_dir = args.show.state.dir().join("volumes").join(&deleted.volume);
-    print_refs(&deleted.refs, &volume_dir.join("git"))
+    print_refs(&deleted, &volume_dir.join("git"))
 }
 
 /// The command fetches from `repository`, because the gateway serves no commit that no ref reaches.
-fn print_refs(refs: &[DeletedRef], repository: &Path) -> CommandResult<()> {
+fn print_refs(deleted: &DeletedFiles, repository: &Path) -> CommandResult<()> {
+    let refs = &deleted.refs;
     let Some(first) = refs.first() else {
         return Ok(());
     };
@@ -83,6 +86,9 @@ fn print_refs(refs: &[DeletedRef], repository: &Path) -> CommandResult<()> {
         .column("BRANCH OR TAG", |row| &row.full_name)
         .print_as_section()?;
     print_line("")?;
+    if deleted.more_refs {
+        print_line("Further branches or tags were deleted. To see them, raise --limit.")?;
+    }
     print_line(format!(
         "To bring back {}, run in a clone on this machine, as this user:",
         first.full_name
@@ -95,9 +101,10 @@ fn print_refs(refs: &[DeletedRef], repository: &Path) -> CommandResult<()> {
     ))
 }
 
-fn print_table(deleted: &DeletedFiles) -> CommandResult<()> {
+fn print_table(deleted: &DeletedFiles, limit: u32) -> CommandResult<()> {
     let describe = |file: &RestorableFile| match file.obstacle() {
         Some(why) => format!("{} ({why})", file.path),
+        None if file.directory => format!("{}/", file.path),
         None => file.path.to_string(),
     };
     TextTable::new(&deleted.files)
@@ -115,8 +122,10 @@ fn print_table(deleted: &DeletedFiles) -> CommandResult<()> {
     print_line("")?;
     if deleted.more {
         let count = format_count(deleted.files.len() as u64, "file", "files");
+        let is_at_limit = deleted.files.len() >= limit as usize;
+        let remedy = if is_at_limit { " or raise --limit" } else { "" };
         print_line(format!(
-            "The list stops after {count}. To see others, name a directory or raise --limit."
+            "The list stops after {count}. To see others, name a directory{remedy}."
         ))?;
     }
     Ok(())
@@ -146,11 +155,14 @@ fn print_restore_commands(
         {
             words += &format!(" --state {}", quoted(&args.show.state.dir()));
         }
-        print_line(format!("  cellfs restore {words}"))
+        print_advice(&format!("  cellfs restore {words}"))
     };
     if let Some(dir) = &deleted.directory {
         print_line(format!("To bring back the whole directory {}:", dir.path))?;
         print_command(&dir.path)?;
+        if dir.path == file.path {
+            return Ok(());
+        }
     }
     print_line(format!("To bring back {}:", file.path))?;
     print_command(&file.path)

@@ -15,11 +15,11 @@ use cellfs_services::history::entries::reports::{
 };
 use cellfs_services::history::reports::{ChangeReport, LogEntry};
 use clap::Args;
+use serde_json::json;
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::output::{
-    TextTable, format_time, print_all, print_json_list, print_line, print_note, short_id,
-    shows_colours,
+    TextTable, format_time, print_all, print_json, print_line, print_note, short_id, shows_colours,
 };
 use super::revisions::{find_last_change, is_unknown_state, translate};
 use super::times::{complete_state, warn_of_clocks};
@@ -28,6 +28,7 @@ use super::volume_paths::{resolve_path, select_volume};
 /// So many descriptions fit one answer, even with the longest paths.
 const DESCRIBED_AT_ONCE: usize = 25;
 const EMPTY_LOG: &str = "Nothing has been written yet.";
+const OLDER_CHANGES: &str = "The list stops here. To see older changes, raise --limit.";
 
 #[derive(Debug, Args)]
 pub(super) struct LogArgs {
@@ -51,7 +52,8 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
     let mut what = LogCommand {
         volume: select_volume(&mut client, &args.volume)?,
         path: None,
-        limit: args.limit,
+        // One more shows whether the list is complete.
+        limit: args.limit.saturating_add(1),
     };
     if let Some(path) = &args.path {
         let of = resolve_path(&mut client, path, &args.volume)?;
@@ -67,10 +69,10 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
                 ..HistoryScope::default()
             },
             skip: 0,
-            limit: args.limit,
+            limit: what.limit,
         };
         if let Some(page) = client.call(&command)? {
-            return print_entries(&page, &args.show);
+            return print_entries(page, args);
         }
         if args.entries {
             let what = "the log of a file has its versions, and no entries";
@@ -79,8 +81,10 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
     }
 
     let mut entries = client.call(&what)?;
+    let has_more = entries.len() > args.limit as usize;
+    entries.truncate(args.limit as usize);
     if args.show.json {
-        return print_json_list("log", &entries);
+        return print_json(&json!({ "log": entries, "more": has_more }));
     }
     name_changed_paths(&mut client, &what, &mut entries);
     let mut table = TextTable::new(&entries)
@@ -91,7 +95,13 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
         table = table.optional("PATH", |row| row.path.as_ref());
     }
 
-    table.column("WHAT", LogEntry::describe).print_or(EMPTY_LOG)
+    table
+        .column("WHAT", LogEntry::describe)
+        .print_or(EMPTY_LOG)?;
+    if has_more {
+        print_note(OLDER_CHANGES);
+    }
+    Ok(())
 }
 
 /// Says in one line what an entry has changed, and what has made it.
@@ -105,7 +115,9 @@ pub(super) fn describe_entry(entry: &HistoryEntry) -> String {
     }
 }
 
-fn print_entries(page: &HistoryEntryPage, show: &OutputArgs) -> CommandResult<()> {
+fn print_entries(mut page: HistoryEntryPage, args: &LogArgs) -> CommandResult<()> {
+    let is_at_limit = page.entries.len() > args.limit as usize;
+    page.entries.truncate(args.limit as usize);
     let entries = &page.entries;
     if page.is_shortened {
         let count = entries.len();
@@ -113,15 +125,21 @@ fn print_entries(page: &HistoryEntryPage, show: &OutputArgs) -> CommandResult<()
             "Note: only the latest {count} entries fit one answer. The log of a directory reaches further back."
         ));
     }
-    if show.json {
-        return print_json_list("entries", entries);
+    if args.show.json {
+        return print_json(
+            &json!({ "entries": entries, "more": is_at_limit || page.is_shortened }),
+        );
     }
     TextTable::new(entries)
         .column("ENTRY", |row| short_id(&row.id))
         .column("TIME", |row| format_time(row.time))
         .column("AUTHOR", |row| &row.author)
         .column("WHAT", describe_entry)
-        .print_or(EMPTY_LOG)
+        .print_or(EMPTY_LOG)?;
+    if is_at_limit {
+        print_note(OLDER_CHANGES);
+    }
+    Ok(())
 }
 
 /// Replaces the subjects of a directory's commits with verbs and paths. A failure leaves the subjects.

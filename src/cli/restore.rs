@@ -3,6 +3,7 @@
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
+use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
@@ -42,6 +43,12 @@ pub(super) struct RestoreArgs {
     volume: VolumeArgs,
     #[command(flatten)]
     show: OutputArgs,
+}
+
+impl RestoreArgs {
+    fn asks(&self) -> bool {
+        !self.yes && io::stdin().is_terminal()
+    }
 }
 
 pub(super) fn run(args: &RestoreArgs) -> CommandResult<()> {
@@ -134,20 +141,16 @@ fn restore_path(
     let Some(at) = at else {
         return client.call(&RestoreDeletedCommand(of));
     };
-    let asks = !args.yes && io::stdin().is_terminal();
+
     let send = |client: &mut ControlClient, command: RestoreCommand| {
-        if asks {
-            restore_after_question(client, command)
+        if args.asks() {
+            restore_after_question(args, client, command)
         } else {
             client.call(&command)
         }
     };
 
-    let command = RestoreCommand {
-        of,
-        at,
-        follows_file: false,
-    };
+    let command = RestoreCommand::new(of, at);
     match send(client, command.clone()) {
         Err(failure) if is_unknown_state(&failure) => {
             let meant = translate(client, &command.of, &command.at)?;
@@ -166,6 +169,10 @@ fn require_complete(done: &ChangeReport) -> CommandResult<()> {
         print_note(format!("not restored: {path}: {}", reason.describe()));
     }
 
+    if done.more_skipped > 0 {
+        print_note(format!("and {} more", done.more_skipped));
+    }
+
     let count = done.skipped.len() as u64 + done.more_skipped;
     let count = format_count(count, "file", "files");
     let unlisted = match done.more_skipped {
@@ -178,36 +185,54 @@ fn require_complete(done: &ChangeReport) -> CommandResult<()> {
 
 /// Names the entries that the restore removes, if there are any, and asks before it goes on.
 fn restore_after_question(
+    args: &RestoreArgs,
     client: &mut ControlClient,
     mut command: RestoreCommand,
 ) -> CommandResult<ChangeReport> {
-    let preview = client.call(&PreviewRestoreCommand(command.clone()))?;
-    // The logs that go with a restored database are not below the path, and need no question.
-    if preview.removed_paths.is_empty() {
-        return client.call(&command);
-    }
+    let named = command.at.clone();
+    loop {
+        let preview = client.call(&PreviewRestoreCommand(command.clone()))?;
+        // The logs that go with a restored database are not below the path, and need no question.
+        let top = &command.of.path;
+        if preview
+            .removed_paths
+            .iter()
+            .any(|path| path.starts_with(top))
+        {
+            let count = format_count(preview.removed, "entry", "entries");
+            print_note(format!(
+                "The restore removes {count} that the directory did not have at {named}:"
+            ));
+            describe_removals("", &preview.removed_paths, preview.removed).for_each(print_note);
+            if !confirm("The current state stays in the history. Restore?") {
+                return Err(
+                    CommandError::failed("nothing was restored").hint("answer y, or add --yes")
+                );
+            }
+            // The node closes a connection that idles.
+            *client = args.show.connect()?;
+        }
 
-    let count = format_count(preview.removed, "entry", "entries");
-    print_note(format!(
-        "The restore removes {count} that the directory did not have at {}:",
-        command.at
-    ));
-    for path in &preview.removed_paths {
-        print_note(format!("  {path}"));
+        // A relative time has moved on while the question waited.
+        command.at = preview.at;
+        command.seen = Some(preview.seen);
+        match client.call(&command) {
+            Err(failure) if failure.what == RestoreCommand::OUTDATED => {
+                print_note("The files have changed meanwhile, so nothing was restored yet.");
+            }
+            outcome => return outcome,
+        }
     }
-    if let more @ 1.. = preview
-        .removed
-        .saturating_sub(preview.removed_paths.len() as u64)
-    {
-        print_note(format!("  and {more} more"));
-    }
-    if !confirm("The current state stays in the history. Restore?") {
-        return Err(CommandError::failed("nothing was restored").hint("answer y, or add --yes"));
-    }
+}
 
-    // A relative time has moved on while the question waited.
-    command.at = preview.at;
-    client.call(&command)
+/// Returns a line for each of `count` removed entries, and one for those that did not fit the answer.
+fn describe_removals(verb: &str, paths: &[VolumePath], count: u64) -> impl Iterator<Item = String> {
+    let unlisted = count.saturating_sub(paths.len() as u64);
+    let rest = (unlisted > 0).then(|| format!("  and {unlisted} more"));
+    paths
+        .iter()
+        .map(move |path| format!("  {verb}{path}"))
+        .chain(rest)
 }
 
 fn print_restored(args: &RestoreArgs, path: &Path, done: &ChangeReport) -> CommandResult<()> {
@@ -217,6 +242,10 @@ fn print_restored(args: &RestoreArgs, path: &Path, done: &ChangeReport) -> Comma
     {
         let path = quoted(path);
         return print_line(format!("{path} is as it was at {at}"));
+    }
+    if !args.asks() {
+        describe_removals("removed ", &done.removed_paths, done.removed)
+            .try_for_each(print_line)?;
     }
     print_change(done, "restored")?;
     let made = done.made;

@@ -27,9 +27,8 @@ pub(super) fn translate(
     if name == PREVIOUS {
         let change = find_last_change(client, of.clone())?;
         return Ok(Some(RestoreCommand {
-            of: change.of,
-            at: change.a,
             follows_file: change.follows_file,
+            ..RestoreCommand::new(change.of, change.a)
         }));
     }
     Ok(None)

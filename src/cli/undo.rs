@@ -9,11 +9,13 @@ use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::history::describe_entry;
-use super::output::{can_ask, confirm, format_time, print_line, print_note, short_id};
+use super::output::{
+    can_ask, confirm, format_time, print_advice, print_line, print_note, print_omitted, short_id,
+};
 use super::volume_choice::VolumeFallback;
 use super::volume_paths::select_volume_or;
 
-/// The most lines of each list above the question.
+/// The most lines of each list above the question. The removals are listed in full.
 const ASKED_LINES_MAX: usize = 20;
 
 const EXAMPLES: &str =
@@ -89,6 +91,9 @@ pub(super) fn run(args: &UndoArgs) -> CommandResult<()> {
         command.is_preview = false;
         report = args.show.call(&command)?;
     }
+    if !asks && !args.show.json {
+        print_removals(&report)?;
+    }
     args.show.print(&report, print_outcome)?;
     if let Some(limit) = report.describe_local_limit() {
         print_note(limit);
@@ -96,7 +101,7 @@ pub(super) fn run(args: &UndoArgs) -> CommandResult<()> {
     require_complete(&report)
 }
 
-/// Returns the lines that say what an undo would do. Each list has at most `lines_max`.
+/// Returns the lines that say what an undo would do. Each list has its removals, and at most `lines_max` further lines.
 fn describe_plan(report: &UndoReport, lines_max: usize) -> Vec<String> {
     let entry = &report.entry;
     let id = short_id(&entry.id);
@@ -108,8 +113,8 @@ fn describe_plan(report: &UndoReport, lines_max: usize) -> Vec<String> {
         ),
         format!("  {}", describe_entry(entry)),
     ];
-    let mut add_list = |title: String, count: u64, items: Vec<String>| {
-        let shown = items.len().min(lines_max);
+    let mut add_list = |title: String, count: u64, items: Vec<String>, removals: usize| {
+        let shown = items.len().min(lines_max.saturating_add(removals));
         lines.push(title);
         lines.extend(items.into_iter().take(shown));
         if let more @ 1.. = count - shown as u64 {
@@ -136,27 +141,46 @@ fn describe_plan(report: &UndoReport, lines_max: usize) -> Vec<String> {
     let count = report.count_changes();
     let title = match count {
         0 => "The undo would change nothing.".to_owned(),
+        _ if report.removals > 0 => format!(
+            "The undo makes {}, and removes {}:",
+            format_count(count, "change", "changes"),
+            format_count(report.removals, "path", "paths")
+        ),
         _ => format!(
             "The undo makes {}:",
             format_count(count, "change", "changes")
         ),
     };
-    add_list(title, count, changes.collect());
+    add_list(
+        title,
+        count,
+        changes.collect(),
+        report.split_changes().0.len(),
+    );
 
     if let count @ 1.. = report.count_skipped() {
         let skipped = report.skipped.iter();
         let skipped = skipped.map(|left| format!("  {}: {}", left.path, left.reason.describe()));
         let title = format!("It leaves {} alone:", format_count(count, "path", "paths"));
-        add_list(title, count, skipped.collect());
+        add_list(title, count, skipped.collect(), 0);
     }
     lines
+}
+
+/// Names what an undo without a question has removed.
+fn print_removals(report: &UndoReport) -> CommandResult<()> {
+    let (removals, _) = report.split_changes();
+    for change in removals {
+        print_line(format!("  removed {}", change.describe_paths()))?;
+    }
+    print_omitted(report.removals - removals.len() as u64, "more")
 }
 
 fn print_outcome(report: &UndoReport) -> CommandResult<()> {
     let id = short_id(&report.entry.id);
     let count = format_count(report.count_changes(), "change", "changes");
     match &report.commit {
-        Some(commit) => print_line(format!(
+        Some(commit) => print_advice(&format!(
             "Undid {id} with {count}. To take that back: cellfs undo {}",
             short_id(commit)
         )),
@@ -177,6 +201,10 @@ fn require_complete(report: &UndoReport) -> CommandResult<()> {
             left.path,
             left.reason.describe()
         ));
+    }
+
+    if report.more_skipped > 0 {
+        print_note(format!("and {} more", report.more_skipped));
     }
 
     let count = format_count(report.count_skipped(), "path", "paths");

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::byte_stream::{self, StreamCopyError};
 use crate::command::{Command, WithDownload, WithProgress, WithUpload};
 use crate::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::lines::{self, AnswerLine, LINE_BYTES_MAX, PROTOCOL_VERSION, ProgressUpdate};
+use crate::lines::{self, ANSWER_BYTES_MAX, AnswerLine, PROTOCOL_VERSION, ProgressUpdate};
 use crate::watched_stream::WatchedStream;
 
 /// The longest silence of a node that runs, unless the command has [`Command::NO_TIMEOUT`].
@@ -186,7 +186,7 @@ impl ControlClient {
     }
 
     fn read_answer<T: DeserializeOwned>(&mut self) -> CommandResult<T> {
-        let answer = match lines::read_line(&mut self.stream, LINE_BYTES_MAX) {
+        let answer = match lines::read_line(&mut self.stream, ANSWER_BYTES_MAX) {
             Ok(line) if line.ends_with(b"\n") => AnswerLine::parse(&line)?,
             Ok(_) => return Err(self.no_response_error(&io::ErrorKind::UnexpectedEof.into())),
             Err(e) => return Err(self.no_response_error(&e)),

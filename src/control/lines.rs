@@ -13,8 +13,10 @@ use crate::failure::{CommandError, CommandResult};
 
 /// The control protocol. It rises with each release that changes a command or an answer.
 pub const PROTOCOL_VERSION: u32 = 2;
-/// Longest request or answer, in bytes.
+/// Longest request, in bytes.
 pub(crate) const LINE_BYTES_MAX: usize = 1 << 20;
+/// Longest answer, in bytes. It has room for all paths that a restore removes.
+pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Serialize, Deserialize)]
 struct RequestLine<F> {
@@ -125,7 +127,7 @@ fn encode_value(answer: CommandResult<Value>) -> Vec<u8> {
     let error = answer.as_ref().err().cloned();
     let ok = answer.ok();
     let mut bytes = serde_json::to_vec(&AnswerLine { v, ok, error }).unwrap_or_default();
-    if bytes.len() >= LINE_BYTES_MAX {
+    if bytes.len() >= ANSWER_BYTES_MAX {
         let failure = CommandError::failed("the answer is too long for one line")
             .hint("ask for less, for example: cellfs log -n 100");
         return encode_value(Err(failure));

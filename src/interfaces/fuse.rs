@@ -18,9 +18,7 @@ use cellfs_base::event_helper::RECOGNIZED;
 use cellfs_base::sync::lock;
 use cellfs_model::record::model::FileKind;
 use cellfs_volume::error::VolumeError;
-use cellfs_volume::fs::{
-    InodeStat, RawFolderName, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs,
-};
+use cellfs_volume::fs::{RawFolderName, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs};
 use cellfs_volume::inodes::locks::LockFamily;
 use fuser::{
     Errno, FallocateFlags, FileHandle, FileType, Filesystem, INodeNo, KernelConfig, LockOwner,
@@ -50,6 +48,7 @@ mod listing;
 mod local;
 mod lock_owners;
 mod locks;
+mod lookup;
 mod mappings;
 mod mount;
 mod mount_failure;
@@ -71,7 +70,7 @@ mod turns;
 mod wait;
 mod write;
 
-use reply::{GENERATION, attr, caller, fail, ns, reply_attr, reply_empty, reply_xattr};
+use reply::{caller, fail, ns, reply_attr, reply_empty, reply_xattr};
 use request_guard::RELEASE;
 use requester::RequestingThread;
 use script::HELPER_HANDLE;
@@ -152,22 +151,8 @@ impl Filesystem for FuseAdapter {
         let Some(reply) = script.lookup(&self.fs, req, parent.0, name, reply) else {
             return;
         };
-        let valid = reply::name_cache_time(&self.fs, parent.0);
-        match self.fs.lookup(parent.0, name.as_bytes()) {
-            // Inode number 0 makes the kernel cache a negative entry.
-            Ok(found) => {
-                let stat = found.unwrap_or_else(|| InodeStat {
-                    is_ordered: self.fs.is_ordered(parent.0),
-                    ..InodeStat::absent()
-                });
-                reply.entry(
-                    &valid.min(reply::cache_time(&stat)),
-                    &attr(&stat),
-                    GENERATION,
-                );
-            }
-            Err(e) => reply.error(fail("lookup", parent.0, &e)),
-        }
+        self.for_reader(req, parent)
+            .serve_lookup(parent, name, reply);
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
@@ -212,10 +197,10 @@ impl Filesystem for FuseAdapter {
         self.serve_setattr(req, ino.0, set, reply);
     }
 
-    fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
+    fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let _guard = self.begin_request("readlink");
         self.note_read(ino.0, OpenFlags(0));
-        match self.fs.readlink(ino.0) {
+        match self.for_reader(req, ino).fs.readlink(ino.0) {
             Ok(target) => reply.data(&target),
             Err(e) => reply.error(fail("readlink", ino.0, &e)),
         }
@@ -388,7 +373,8 @@ impl Filesystem for FuseAdapter {
         if self.is_event_helper(req) {
             return reply.opened(FileHandle(HELPER_HANDLE), script::OPEN_FLAGS);
         }
-        self.serve_open(req.pid(), ino.0, flags, reply);
+        self.for_reader(req, ino)
+            .serve_open(req.pid(), ino.0, flags, reply);
     }
 
     fn create(
@@ -625,9 +611,9 @@ impl Filesystem for FuseAdapter {
         self.finish_sync(req, ino.0, synced, reply);
     }
 
-    fn opendir(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn opendir(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let _guard = self.begin_request("opendir");
-        self.serve_opendir(ino, flags, reply);
+        self.for_reader(req, ino).serve_opendir(ino, flags, reply);
     }
 
     fn releasedir(
@@ -645,31 +631,33 @@ impl Filesystem for FuseAdapter {
 
     fn readdir(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         fh: FileHandle,
         offset: u64,
         reply: ReplyDirectory,
     ) {
         let _guard = self.begin_request("readdir");
-        self.serve_readdir(ino.0, fh.0, offset, reply);
+        self.for_reader(req, ino)
+            .serve_readdir(ino.0, fh.0, offset, reply);
     }
 
     fn readdirplus(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         fh: FileHandle,
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
         let _guard = self.begin_request("readdirplus");
-        self.serve_readdirplus(ino.0, fh.0, offset, reply);
+        self.for_reader(req, ino)
+            .serve_readdirplus(ino.0, fh.0, offset, reply);
     }
 
-    fn getxattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+    fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let _guard = self.begin_request("getxattr");
-        match self.fs.xattr(ino.0, name.as_bytes()) {
+        match self.for_reader(req, ino).fs.xattr(ino.0, name.as_bytes()) {
             Ok(value) => reply_xattr(&value, size, reply),
             Err(e) => reply.error(fail("getxattr", ino.0, &e)),
         }
@@ -677,7 +665,11 @@ impl Filesystem for FuseAdapter {
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let _guard = self.begin_request("listxattr");
-        match self.fs.xattrs(ino.0, req.uid() == Some(0)) {
+        match self
+            .for_reader(req, ino)
+            .fs
+            .xattrs(ino.0, req.uid() == Some(0))
+        {
             Ok(names) => reply_xattr(&names, size, reply),
             Err(e) => reply.error(fail("listxattr", ino.0, &e)),
         }

@@ -29,6 +29,9 @@ use crate::objects::ObjectService;
 use crate::retention::survey::ContentSurveyor;
 use crate::volumes::VolumeService;
 
+/// The most bytes of a list that a person must see in full: what is removed, or what can come back.
+const FULL_LIST_BYTES_MAX: usize = 32 << 20;
+
 /// Serves the commands that read or restore the past.
 pub struct HistoryService {
     pub(crate) options: Arc<NodeOptions>,

@@ -71,6 +71,9 @@ pub enum VolumeError {
     /// A seek found no match between the offset and the end of the file.
     #[error("past the end of the file")]
     PastEnd,
+    /// Today's permissions close an entry below `.cellfs`.
+    #[error("permission denied")]
+    Denied,
     /// Mounted read-only.
     #[error("read-only file system")]
     ReadOnly,

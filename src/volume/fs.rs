@@ -40,6 +40,7 @@ mod names;
 mod open;
 pub mod own_trash;
 mod owners;
+mod past_access;
 mod patches;
 mod rename;
 mod router;
@@ -61,7 +62,8 @@ pub use holes::SeekTarget;
 pub use locks::{LockAttempt, LockProgress};
 pub use names::RenameMode;
 pub use open::{OpenAccess, OpenMode};
-pub use snapshot_dir::history_tip;
+pub use past_access::PastReader;
+pub use snapshot_dir::{history_tip, is_snapshot_inode};
 pub use xattr::SetXattrMode;
 
 /// Result of an operation.
@@ -206,6 +208,8 @@ pub struct VolumeFs {
     snapshot_dir: Arc<snapshot_dir::SnapshotDir>,
     /// The thread whose request is served, or 0 if that is unknown.
     thread: u32,
+    /// The user whose request below `.cellfs` is served, unless that is root.
+    reader: Option<Arc<PastReader>>,
 }
 
 impl VolumeFs {
@@ -219,6 +223,7 @@ impl VolumeFs {
             read_only: false,
             owner,
             thread: 0,
+            reader: None,
         }
     }
 

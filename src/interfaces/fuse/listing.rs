@@ -6,8 +6,10 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use cellfs_base::sync::lock;
+use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::{FsResult, ReaddirEntry};
 use cellfs_volume::inodes::entry_class::EntryClass;
 use fuser::{
@@ -29,8 +31,11 @@ impl FuseAdapter {
         if self.is_volume_lost() {
             return reply.error(fuser::Errno::EIO);
         }
+        if let Err(e) = self.fs.check_listable(ino.0) {
+            return reply.error(fail("opendir", ino.0, &e));
+        }
         let fh = 1 + self.shared.handles.fetch_add(1, Ordering::Relaxed);
-        if self.fs.is_ordered(ino.0) {
+        if self.fs.has_guarded_names(ino.0) || self.fs.is_ordered(ino.0) {
             return reply.opened(FileHandle(fh), FopenFlags::empty());
         }
         if self.is_access_due(ino.0, flags, EntryClass::Directory) {
@@ -106,7 +111,7 @@ impl FuseAdapter {
         for e in list.iter().skip(rest) {
             let stat = match self.fs.lookup_entry(ino, e) {
                 Ok(Some(s)) => s,
-                Ok(None) => continue,
+                Ok(None) | Err(VolumeError::Denied) => continue,
                 // An error reply would leak the references of the entries added so far. Reply with
                 // the partial list; the next request starts at the failing entry.
                 Err(_) if given => break,
@@ -115,12 +120,15 @@ impl FuseAdapter {
             given = true;
             let name = OsStr::from_bytes(e.name.as_bytes());
             let a = attr(&stat);
-            let ttl = self
+            let mut ttl = self
                 .shared
                 .events
                 .script
                 .entry_ttl(ino, name)
                 .min(super::reply::cache_time(&stat));
+            if self.fs.has_guarded_names(ino) {
+                ttl = Duration::ZERO;
+            }
             if reply.add(e.cookie, name, &ttl, &a, GENERATION) {
                 self.fs.forget(stat.ino, 1);
                 break;

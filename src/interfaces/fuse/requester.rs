@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use cellfs_volume::fs::PastReader;
+
 /// How often to look at a thread that has sent its request but is not asleep yet.
 const SYSCALL_ATTEMPTS: usize = 100;
 
@@ -65,6 +67,19 @@ impl RequestingThread {
         parse_session(&self.read("status")?)
     }
 
+    /// Describes the user behind a request that came with these ids. The request lacks the supplementary groups.
+    pub(super) fn describe_reader(self, uid: Option<u32>, gid: Option<u32>) -> PastReader {
+        let uid = uid.unwrap_or(u32::MAX);
+        let further = self
+            .read("status")
+            .and_then(|status| parse_groups(&status, uid));
+        PastReader {
+            uid,
+            has_all_groups: gid.is_some() && further.is_some(),
+            groups: gid.into_iter().chain(further.unwrap_or_default()).collect(),
+        }
+    }
+
     /// Whether a pending signal asks the thread to stop waiting.
     pub(super) fn is_interrupted(self) -> bool {
         let status = self.read("status");
@@ -118,6 +133,16 @@ impl RequestingThread {
     pub(super) fn lock_scope(self) -> Option<LockScope> {
         parse_lock_scope(&self.read_call()?)
     }
+}
+
+/// Returns the supplementary groups of a thread, unless the kernel has made the request in the name of another user.
+fn parse_groups(status: &str, uid: u32) -> Option<Vec<u32>> {
+    let file_system_uid = status_field(status, "Uid:").split_whitespace().nth(3)?;
+    if file_system_uid.parse() != Ok(uid) {
+        return None;
+    }
+    let groups = status_field(status, "Groups:").split_whitespace();
+    groups.map(|group| group.parse().ok()).collect()
 }
 
 fn parse_session(status: &str) -> Option<u32> {

@@ -108,7 +108,7 @@ impl From<FilesError> for PageError {
             FilesError::Node(failure) => failure.into(),
             FilesError::Path(PathRefusal::ConditionFailed(path, _)) => {
                 Self::new(plain.status, format!("/{path} has changed in the meantime"))
-                    .hint("nothing was done. Look at the file again")
+                    .hint("nothing was done. Look at it again")
             }
             FilesError::Path(PathRefusal::NotFound(_)) => {
                 plain.hint("if it was deleted, History can bring it back")

@@ -26,6 +26,7 @@ use self::order::FolderOrder;
 use self::search::SearchDepth;
 use super::address::PageAddress;
 use super::error::PageResult;
+use super::history::{find_other_place, name_other_path};
 use super::layout::{ActionOutcome, MainTab, PageView};
 use super::request::VolumePlace;
 use super::widgets::{PageIcon, breadcrumbs, empty_state, icon, name, revision, volume_choice};
@@ -247,14 +248,15 @@ impl FolderRows {
 
 /// Says that the page shows the past, and offers the ways out.
 fn past_notice(place: &VolumePlace<'_>, at: Option<&str>) -> Html {
+    let now = find_other_place(place, "now");
     html! {
         @if let Some(at) = at {
             div.notice.blue.split {
                 p { "You are looking at the past: " strong { (revision(at)) } }
                 div.actions {
-                    a.button.small href=(place.link("files")) { "Back to the current version" }
+                    a.button.small href=(now.link("files")) { "Back to the current version" }
                     @if place.request.may_write() {
-                        a.button.small.primary href=(place.link("restore").at(Some(at))) { "Restore" }
+                        a.button.small.primary href=(now.link("restore").at(Some(at)).with("from", name_other_path(&now, &place.path))) { "Restore" }
                     }
                 }
             }

@@ -98,6 +98,35 @@ fn change_badge(kind: FileChangeKind) -> Html {
     }
 }
 
+/// Renders a list of `count` lines without folding any. Only those that did not fit the node's answer are missing.
+fn render_in_full(lines: impl ExactSizeIterator<Item = Html>, count: u64) -> Html {
+    let unlisted = count.saturating_sub(lines.len() as u64);
+    html! {
+        ul.paths {
+            @for line in lines { li { (line) } }
+            @if unlisted > 0 { li.muted { "and " (unlisted) " more" } }
+        }
+    }
+}
+
+/// Returns the place that a field of the request names, or else `place`. Whatever reads or writes it checks the scope.
+///
+/// A page of an old version has the field `now` if its file has another path today. A restore has `from` in that case.
+pub(super) fn find_other_place<'a>(place: &VolumePlace<'a>, field: &str) -> VolumePlace<'a> {
+    let path = VolumePath::new(place.request.fields.bytes(field)).ok();
+    let path = path.filter(|path| !path.is_root() && !place.request.is_guest());
+    path.map_or_else(|| place.clone(), |path| place.with_path(path))
+}
+
+/// Returns the value of a field for [`find_other_place`]. It is empty if the path is that of `place`.
+pub(super) fn name_other_path<'a>(place: &VolumePlace<'_>, other: &'a VolumePath) -> &'a [u8] {
+    if *other == place.path || place.request.is_guest() {
+        b""
+    } else {
+        other.as_bytes()
+    }
+}
+
 pub(super) async fn show(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let skip = place.request.parsed("skip", "skip", u16::from_str)?;
     let skip = skip.unwrap_or(0).min(VERSIONS_MAX);
@@ -159,7 +188,12 @@ async fn list_versions(place: &VolumePlace<'_>, skip: u16) -> PageResult<Timelin
         .collect();
     entries.retain(|(_, changes)| changes.is_some() || request.is_owner());
     let rows = entries.iter().map(|(entry, changes)| {
-        timeline_entry(&place.with_path(path_then(entry)), entry, changes.as_ref())
+        timeline_entry(
+            &place.with_path(path_then(entry)),
+            &place.path,
+            entry,
+            changes.as_ref(),
+        )
     });
     Ok(TimelineRows {
         rows: rows.collect(),
@@ -167,12 +201,25 @@ async fn list_versions(place: &VolumePlace<'_>, skip: u16) -> PageResult<Timelin
     })
 }
 
+/// Renders a version of the file that was at `place` then, and is at `path_now` today.
 fn timeline_entry(
     place: &VolumePlace<'_>,
+    path_now: &VolumePath,
     entry: &LogEntry,
     changes: Option<&VersionChanges>,
 ) -> Html {
-    let paths = changes.map_or(&[][..], |changes| &changes.paths);
+    let has = |word: &str| entry.what.iter().any(|what| what == word);
+    // Seen from the new path alone, a move looks like a new file.
+    let compared = changes.filter(|_| !has("moved"));
+    let paths = compared.map_or(&[][..], |changes| &changes.paths);
+    // The former path may be hidden from a token.
+    let from = entry.from.as_ref().filter(|_| place.request.is_owner());
+    let now = name_other_path(place, path_now);
+    let comparison = place
+        .link("change")
+        .with("id", &entry.id)
+        .with("now", now)
+        .with("from", from.map_or(&[][..], VolumePath::as_bytes));
     // The files of a new or deleted directory say more than the directory.
     let has_files = paths.iter().any(|path| path.kind != "directory");
     let paths: Vec<_> = paths
@@ -180,13 +227,17 @@ fn timeline_entry(
         .filter(|path| !has_files || path.kind != "directory")
         .collect();
     let is_gone = entry.expired || entry.purged;
-    let is_deletion = entry.what.iter().any(|what| what == "deleted");
+    let is_deletion = has("deleted");
     html! {
         li {
             div.when { (time(entry.time)) span.muted { (name(changes.map_or(&entry.author, |changes| &changes.author))) } }
             ul.paths {
+                @if changes.is_some() && has("moved") {
+                    li { (change_badge(FileChangeKind::Renamed)) span { @if let Some(from) = from { (name(from.as_bytes())) span.muted { " to " } } (name(place.path.as_bytes())) } }
+                    @if has("edited") { li { (change_badge(FileChangeKind::Edited)) span { (name(place.path.as_bytes())) } } }
+                }
                 @for path in paths.iter().take(NAMED_PATHS_MAX) {
-                    li { (change_badge(change_kind(path))) a href=(place.with_path(path.path.clone()).link("history")) { (name(path.path.as_bytes())) } }
+                    li { (change_badge(change_kind(path))) a href=(place.with_path(if path.path == place.path { path_now } else { &path.path }.clone()).link("history")) { (name(path.path.as_bytes())) } }
                 }
                 @if let more @ 1.. = paths.len().saturating_sub(NAMED_PATHS_MAX) {
                     li.muted { "and " @if changes.is_some_and(|changes| changes.is_truncated) { "over " } (more) " more" }
@@ -195,8 +246,8 @@ fn timeline_entry(
                 @if is_gone && !entry.id.is_empty() { li.muted { "The content of this version is no longer kept." } }
             }
             div.actions {
-                @if changes.is_some() { a.button.small href=(place.link("change").with("id", &entry.id)) { "Changes" } }
-                @if !is_gone && !is_deletion { a.button.small href=(place.link("files").at(Some(&entry.id))) { "Open" } }
+                @if changes.is_some() && (!has("moved") || has("edited")) { a.button.small href=(comparison) { "Changes" } }
+                @if !is_gone && !is_deletion { a.button.small href=(place.link("files").at(Some(&entry.id)).with("now", now)) { "Open" } }
             }
         }
     }

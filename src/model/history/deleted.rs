@@ -1,6 +1,6 @@
 //! Finds deleted files, and the last state of a deleted file or directory.
 //!
-//! A deletion is a name that a commit has vacated, and whose file has no other name afterwards. Each
+//! A deletion is a name that a commit has removed and not moved, even if its file has further names. Each
 //! commit is compared with the merge of its parents, at a cost proportional to the difference. Where
 //! the history is cut, a commit is compared with the kept snapshot before it.
 
@@ -41,7 +41,7 @@ pub struct DeletionQuery {
     pub limit: usize,
 }
 
-/// A deleted file, as it was last.
+/// A deleted name of a file, or a deleted empty directory, as it was last.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileDeletion {
     /// The path at the time of the deletion. If the query names a directory that was renamed later, the path begins
@@ -77,7 +77,7 @@ pub struct DeletionList {
 pub struct LastState {
     /// The revision with the last version of the file or directory.
     pub revision: String,
-    /// The files that were deleted from a directory shortly before that revision.
+    /// The files and empty directories that were deleted from a directory shortly before that revision.
     pub deleted_earlier: BTreeSet<VolumePath>,
 }
 
@@ -94,7 +94,32 @@ impl CommitStep {
         history.source(&**self.before.stage())
     }
 
-    /// Returns the names at or below a path whose files have no name after the commit.
+    /// Returns whether the commit has kept or moved a name. `id` is the record that had the name.
+    fn keeps_name(&self, src: RecordStore<'_>, id: FileId) -> HistoryResult<bool> {
+        let after = &self.commit.state;
+        if after.name_entry(src, id)?.is_some() {
+            return Ok(true);
+        }
+        // `ln a b; rm a` is a move too.
+        let record = self.before_state.record(src, id)?;
+        let file = record
+            .and_then(|record| record.kind()?.link_target())
+            .unwrap_or(id);
+        let record = self.before_state.record(src, file)?;
+        Ok(record.is_some_and(|record| record.count_names() == 1) && has_name(src, after, file)?)
+    }
+
+    /// Returns whether a deleted entry's file has or had several names. That the file exists then says nothing of this name.
+    fn was_linked(&self, history: &VolumeHistory, entry: &SnapshotEntry) -> HistoryResult<bool> {
+        let id = entry.id.unwrap_or_default();
+        let record = self.before_state.record(self.source(history), id)?;
+        Ok(record.is_some_and(|record| {
+            let mut versions = record.content.iter();
+            record.derived.links > 0 || versions.any(|version| !version.unlinked_from.is_empty())
+        }))
+    }
+
+    /// Returns the names at or below a path that the commit has removed and not moved.
     fn vacated_names(
         &self,
         history: &VolumeHistory,
@@ -113,7 +138,7 @@ impl CommitStep {
         for name in removed {
             // The trie also holds lists, whose entries are no file's name.
             if self.before_state.name_entry(src, name.id)?.as_ref() != Some(&name)
-                || has_name(src, &after, name.id)?
+                || self.keeps_name(src, name.id)?
             {
                 continue;
             }
@@ -147,9 +172,13 @@ impl CommitStep {
             let dirs = unified.ids(src, before, parent)?;
             for entry in visible::entries_for_name(src, before, &dirs, &name)? {
                 let path = dir.join(&entry.name);
+                let record = entry
+                    .link_records
+                    .first()
+                    .map_or_else(|| entry.id(), |link| link.id);
                 // A file that another file has replaced is an old version of the path.
                 let is_deleted = entry.kind != FileKind::Gitlink
-                    && !has_name(src, &self.commit.state, entry.id())?
+                    && !self.keeps_name(src, record)?
                     && after.find(&path)?.is_none();
                 if is_deleted && !visit(path, entry.into())? {
                     return Ok(());
@@ -272,11 +301,19 @@ fn has_writes(
     [before, after]: [RecordState; 2],
     below: &VolumePath,
 ) -> HistoryResult<bool> {
+    // The removal of a hard link leaves marks on the versions, and is no write.
+    let describe = |record: &Record| {
+        let versions = record.content.iter();
+        Vec::from_iter(versions.map(|version| (version.stamp, version.kind, version.blob)))
+    };
     let mut written = Vec::new();
     src.visit_changed([before.ids, after.ids], |_, old: Option<&Record>, new| {
-        if let Some(new) = new
-            && old.is_none_or(|old| old.content != new.content || old.location != new.location)
-        {
+        let Some(new) = new else {
+            return Ok(());
+        };
+        if old.is_none_or(|old| describe(old) != describe(new)) {
+            written.extend(after.name_entries(src, new)?);
+        } else if old.is_some_and(|old| old.location != new.location) {
             written.extend(new.name_entry());
         }
         Ok(())
@@ -290,6 +327,16 @@ fn has_writes(
     Ok(false)
 }
 
+/// Returns the directories above any of `paths`.
+fn list_ancestors<'a>(paths: impl IntoIterator<Item = &'a VolumePath>) -> HashSet<VolumePath> {
+    let mut ancestors = HashSet::new();
+    for path in paths {
+        let mut names = path.names();
+        while names.pop().is_some() && ancestors.insert(VolumePath::from_names(&names)) {}
+    }
+    ancestors
+}
+
 /// Returns the ids of the directory at a path, or none.
 fn directory_ids(snapshot: &VolumeSnapshot, path: &VolumePath) -> HistoryResult<Vec<FileId>> {
     Ok(match snapshot.find(path)?.and_then(|entry| entry.dir) {
@@ -299,7 +346,7 @@ fn directory_ids(snapshot: &VolumeSnapshot, path: &VolumePath) -> HistoryResult<
 }
 
 impl VolumeHistory {
-    /// Lists the deleted files, newest first. A file that has a name again is left out, and so is a
+    /// Lists the deleted files and empty directories, newest first. A file that has its only name again is left out, and so is a
     /// path that exists again. Reads the history back to `since_ms`, or until the list is full.
     ///
     /// # Errors
@@ -313,33 +360,52 @@ impl VolumeHistory {
         let src = self.source(&*now.stage);
         let mut list = DeletionList::default();
         let mut paths = HashSet::new();
-        // The commit that has deleted each file last. It may have removed several names of the file.
+        // The commit that has deleted each file last. It may have removed conflict copies too.
         let mut last_commits: HashMap<FileId, Oid> = HashMap::new();
         let mut directories: HashMap<VolumePath, Arc<HistoryCommit>> = HashMap::new();
+        let mut file_count = 0;
+        let mut reached_ms = 0;
         self.visit_steps(now, query.since_ms, &mut |step| {
             let commit = &step.commit;
+            reached_ms = self.time_of(commit.stamp).ms;
             step.visit_deleted_across_renames(self, now, &query.below, &mut |path, entry| {
                 let id = entry.id.unwrap_or_default();
-                if *last_commits.entry(id).or_insert(commit.id) != commit.id
-                    || has_name(src, &now.state, id)?
+                let has_returned = !step.was_linked(self, &entry)?
+                    && (*last_commits.entry(id).or_insert(commit.id) != commit.id
+                        || has_name(src, &now.state, id)?);
+                if has_returned
                     || is_back_from_trash(src, &now.state, &entry)?
                     || current.find(&path)?.is_some()
                     || !paths.insert(path.clone())
                 {
                     return Ok(true);
                 }
+
                 if entry.dir.is_some() {
-                    directories.insert(path, commit.clone());
-                } else if list.files.len() < query.limit {
-                    list.files
-                        .push(self.describe_deletion(now, step, path, &entry)?);
+                    directories.insert(path.clone(), commit.clone());
+                } else if file_count < query.limit {
+                    file_count += 1;
                 } else {
                     list.has_more = true;
+                    return Ok(false);
                 }
-                Ok(!list.has_more)
+                list.files
+                    .push(self.describe_deletion(now, step, path, &entry)?);
+                Ok(true)
             })?;
             Ok(!list.has_more)
         })?;
+
+        // A directory's files stand for it. If the search has ended within a removal, they may be yet to come.
+        let filled = list_ancestors(&paths);
+        list.files.retain(|file| {
+            directories.get(&file.path).is_none_or(|commit| {
+                let lead_ms = self.time_of(commit.stamp).ms.saturating_sub(reached_ms);
+                !filled.contains(&file.path) && (!list.has_more || lead_ms > REMOVAL_PAUSE_MAX_MS)
+            })
+        });
+        list.has_more |= list.files.len() > query.limit;
+        list.files.truncate(query.limit);
         // The order of the commits differs from that of their times after a wrong clock.
         list.files.sort_by_key(|file| Reverse(file.time));
         let first = list.files.first().map(|file| &file.path);
@@ -482,7 +548,7 @@ impl VolumeHistory {
         Ok(first)
     }
 
-    /// Returns the files that a directory lost shortly before its removal, which ran from the commit
+    /// Returns the files and empty directories that a directory lost shortly before its removal, which ran from the commit
     /// `first` to `last`. A pause, a write or another node may have split one removal in two.
     fn deleted_before(
         &self,
@@ -516,11 +582,11 @@ impl VolumeHistory {
 
             step.visit_deleted(self, dir, &mut |path, entry| {
                 let id = entry.id.unwrap_or_default();
-                let is_missed = entry.dir.is_none()
-                    && !is_transient(&path)
-                    && !has_name(first.source(self), &first.before_state, id)?
-                    && !has_name(self.source(&*now.stage), &now.state, id)?
-                    && first.before.find(&path)?.is_none();
+                let is_elsewhere = !step.was_linked(self, &entry)?
+                    && (has_name(first.source(self), &first.before_state, id)?
+                        || has_name(self.source(&*now.stage), &now.state, id)?);
+                let is_missed =
+                    !is_elsewhere && !is_transient(&path) && first.before.find(&path)?.is_none();
                 if is_missed {
                     missed.insert(path);
                     began_ms = began_ms.min(time_ms);
@@ -528,6 +594,8 @@ impl VolumeHistory {
                 Ok(true)
             })?;
         }
+        let filled = list_ancestors(&missed);
+        missed.retain(|path| !filled.contains(path));
         Ok(missed)
     }
 

@@ -4,11 +4,12 @@
 //! old id. A file that has moved elsewhere stays there, and the old content becomes a new file. A
 //! directory is restored completely: newer entries are deleted, and entries moved within the
 //! directory are moved back. A missing name of a file that the restore has placed returns as a hard
-//! link. A file whose old content cannot be read stays as it is. A database returns with its logs.
+//! link, and so does one of a file that is unchanged under its other names. A file whose old content cannot be read stays as it is. A database returns with its logs.
 
 mod store;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::{EntryName, SNAPSHOT_DIR_NAME};
@@ -36,8 +37,10 @@ pub struct RestorePlan {
     pub changed: u64,
     /// Number of entries deleted.
     pub removed: u64,
-    /// The ids and names of the deleted entries.
-    pub removed_entries: BTreeSet<(FileId, EntryName)>,
+    /// The paths of the deleted entries, sorted.
+    pub removed_paths: Vec<VolumePath>,
+    /// The entry of the snapshot that the restored path gets.
+    pub origin: Option<SnapshotEntry>,
     /// The entries whose content cannot be read.
     pub skipped: Vec<SnapshotEntry>,
 }
@@ -50,6 +53,8 @@ pub struct RestoreSource<'a> {
     pub spec: &'a str,
     /// Whether the file that is at the path now precedes the one that had the path then.
     pub follows_file: bool,
+    /// The path in the state, if the user has chosen a version that had another one.
+    pub former_path: Option<&'a VolumePath>,
     /// The manifest heads of the large files for which the snapshot has git-lfs pointers, by pointer.
     pub pointers: &'a HashMap<Oid, Oid>,
     /// Tells whether the content of an entry can be read.
@@ -103,12 +108,17 @@ impl VolumeHistory {
             let attrs = Some(snapshot_attrs(&now));
             planner.restore_fields(&[FileId::ROOT], &old, attrs, &now.xattrs);
             planner.compare(&snapshot.root(), &[FileId::ROOT])?;
+            planner.out.origin = Some(old);
             return planner.finish();
         };
         if names.is_empty() && last.as_bytes() == SNAPSHOT_DIR_NAME {
             return Err(HistoryError::ReservedName(path.clone()));
         }
 
+        let is_absent = sight.lookup_path(&path.names())?.is_none();
+        if is_absent && (source.follows_file || planner.find_at(path)?.is_none()) {
+            planner.last_state = self.last_snapshot_with(now, path)?;
+        }
         let Some(old) = planner.find_old_entry(path)? else {
             let path = path.clone();
             let when = spec.to_owned();
@@ -129,6 +139,7 @@ impl VolumeHistory {
             planner.compare(&old, &now)?;
         }
         planner.restore_logs(&dirs, path, &old)?;
+        planner.out.origin = Some(old);
         planner.finish()
     }
 }
@@ -157,6 +168,8 @@ struct RestorePlanner<'a, 'b> {
     /// Current entries absent from the snapshot.
     extra: Vec<VisibleEntry>,
     missing: Vec<EntryToRestore>,
+    /// The last state that had the restored path, if the path is gone and the snapshot knows the file by another one.
+    last_state: Option<VolumeSnapshot>,
     /// Files already recreated or moved back.
     moved: BTreeSet<FileId>,
     /// The files that have one of their old names, by old id and content.
@@ -181,6 +194,7 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
             keep,
             extra: Vec::new(),
             missing: Vec::new(),
+            last_state: None,
             moved: BTreeSet::new(),
             placed: HashMap::new(),
             spares_links: false,
@@ -188,16 +202,27 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
         }
     }
 
-    /// Returns the snapshot's entry at `path`, or the old entry of the file that is at `path` now.
+    /// Returns the snapshot's entry at `path`, or the old entry of the file that is at `path` now or was there last.
     fn find_old_entry(&self, path: &VolumePath) -> HistoryResult<Option<SnapshotEntry>> {
+        if let Some(former) = self.source.former_path {
+            return self.snapshot.find(former);
+        }
         let at_path = self.find_at(path)?;
         if at_path.is_some() && !self.source.follows_file {
             return Ok(at_path);
         }
-        match self.sight.lookup_path(&path.names())? {
-            Some(now) => self.snapshot.find_file(now.id()),
+        if let Some(now) = self.sight.lookup_path(&path.names())? {
+            return self.snapshot.find_file(now.id());
+        }
+        match self.find_last(path)?.and_then(|last| last.id) {
+            Some(id) => Ok(self.snapshot.find_file(id)?.or(at_path)),
             None => Ok(at_path),
         }
+    }
+
+    fn find_last(&self, path: &VolumePath) -> HistoryResult<Option<SnapshotEntry>> {
+        let state = self.last_state.as_ref();
+        state.map_or(Ok(None), |state| state.find(path))
     }
 
     /// Returns the snapshot's entry at `path`, even if a directory above it had another name then.
@@ -229,7 +254,8 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
                 Some(s) if s.kind == FileKind::Dir => s.dirs,
                 Some(_) => return Err(HistoryError::NotDirectory(ancestor())),
                 None => {
-                    let old = self.find_at(&ancestor())?.filter(|old| old.dir.is_some());
+                    let known = [self.find_at(&ancestor())?, self.find_last(&ancestor())?];
+                    let old = known.into_iter().flatten().find(|old| old.dir.is_some());
                     let old = old.ok_or_else(|| HistoryError::NotNow(path.clone()))?;
                     is_new = true;
                     vec![self.recreate(&dirs, name, &old)?]
@@ -480,8 +506,8 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
         let mut own = None;
         if let Some(id) = e.id.filter(|id| !self.moved.contains(id)) {
             let record = self.sight.record(id)?;
-            let is_linked = self.spares_links && record.as_ref().is_some_and(Record::is_visible);
-            if !is_linked && record.as_ref().and_then(Record::name_entry).is_none() {
+            // The other names of a file must keep their content and attributes.
+            if !record.as_ref().is_some_and(Record::is_visible) {
                 own = Some(id);
                 has = record.map(|r| r.fields.into_xattrs()).unwrap_or_default();
             }
@@ -501,6 +527,7 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
     fn finish(mut self) -> HistoryResult<RestorePlan> {
         let mut deletions = ScheduledDeletions::new();
         self.schedule_deletions(&mut deletions)?;
+        let mut links = Vec::new();
         while !self.missing.is_empty() {
             for EntryToRestore {
                 dirs,
@@ -522,6 +549,14 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
                 if self.skip_if_unreadable(&e) || self.link_to_placed(target, &e) {
                     continue;
                 }
+                if self.find_unchanged_file(&e)?.is_some() {
+                    links.push(EntryToRestore {
+                        dirs,
+                        name,
+                        entry: e,
+                    });
+                    continue;
+                }
                 let id = self.recreate(&dirs, &name, &e)?;
                 if let Some(dir) = &e.dir {
                     for below in self.snapshot.list(dir)? {
@@ -541,13 +576,65 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
         deletions.sort_by_key(|(n, _)| std::cmp::Reverse(*n));
         let versions = deletions.iter().flat_map(|(_, s)| &s.versions);
         let all: Vec<_> = versions.copied().collect();
+        let mut dir_paths = HashMap::new();
         for (_, s) in &deletions {
             let made = intent::delete_in_batch(self.sight, s, &all)?;
             self.out.changes.extend(made);
             self.out.removed += 1;
-            self.out.removed_entries.insert((s.id(), s.name.clone()));
+            let dir = s.parents.first().copied().unwrap_or(FileId::ROOT);
+            let dir_path = match dir_paths.entry(dir) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(free) => {
+                    free.insert(self.sight.state.directory_path(self.sight.src, dir)?)
+                }
+            };
+            self.out.removed_paths.push(dir_path.join(&s.name));
         }
+        self.out.removed_paths.sort_by_cached_key(VolumePath::names);
+        self.restore_links(links)?;
         Ok(self.out)
+    }
+
+    /// Returns the present entry of a file that had several names, if it is still what `old` was.
+    fn find_unchanged_file(&self, old: &SnapshotEntry) -> HistoryResult<Option<VisibleEntry>> {
+        let Some(id) = old.id.filter(|_| !self.spares_links) else {
+            return Ok(None);
+        };
+        if !self.snapshot.is_linked(old)? {
+            return Ok(None);
+        }
+        let now = visible::find_file(self.sight.src, self.sight.state, id)?;
+        Ok(now.filter(|now| {
+            now.role == EntryRole::Main
+                && now.content() == (old.kind, old.blob)
+                && current_attrs(now) == snapshot_attrs(old)
+                && now.xattrs == old.xattrs
+        }))
+    }
+
+    /// Gives unchanged files their missing names. It comes last, because the rest of the plan may change such a file.
+    fn restore_links(&mut self, links: Vec<EntryToRestore>) -> HistoryResult<()> {
+        let changed: HashSet<_> = self
+            .out
+            .changes
+            .iter()
+            .filter_map(RecordChange::id)
+            .collect();
+        for EntryToRestore { dirs, name, entry } in links {
+            let file = self.find_unchanged_file(&entry)?;
+            if let Some(file) = file.filter(|file| !changed.contains(&file.id())) {
+                let before_link = intent::assert_primary_name(self.sight, &file, file.id())?;
+                self.note_placed(&entry, file.id(), before_link);
+            }
+            let target = EntryTarget {
+                dirs: &dirs,
+                name: &name,
+            };
+            if !self.link_to_placed(target, &entry) {
+                self.recreate(&dirs, &name, &entry)?;
+            }
+        }
+        Ok(())
     }
 
     /// Schedules the extra entries and descendants for deletion, except for entries moved back.

@@ -407,6 +407,15 @@ impl VolumeSnapshot {
         Ok(Some(at))
     }
 
+    /// Returns whether an entry is one of several names of its file.
+    pub(super) fn is_linked(&self, entry: &SnapshotEntry) -> HistoryResult<bool> {
+        let (Some(state), Some(id)) = (self.state(), entry.id) else {
+            return Ok(false);
+        };
+        let record = state.record(self.history.source(&*self.stage), id)?;
+        Ok(record.is_some_and(|record| record.count_names() > 1))
+    }
+
     /// Looks up a file by its id, whatever its name was then.
     ///
     /// # Errors
@@ -416,12 +425,7 @@ impl VolumeSnapshot {
         let Some(state) = self.state() else {
             return Ok(None);
         };
-        let Some(place) = state.name_entry(src, id)? else {
-            return Ok(None);
-        };
-        let dirs = visible::unified_dir_ids(src, &state, place.parent)?;
-        let mut all = visible::entries_for_name(src, &state, &dirs, &place.name)?.into_iter();
-        Ok(all.find(|entry| entry.id() == id).map(SnapshotEntry::from))
+        Ok(visible::find_file(src, &state, id)?.map(SnapshotEntry::from))
     }
 }
 

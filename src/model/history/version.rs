@@ -5,12 +5,15 @@
 //! joined by dots, then `_` and the start of the content's id. All nodes give the same names.
 
 use cellfs_base::id::{BranchId, Oid};
+use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
 
 use super::snapshot::{SnapshotEntry, VolumeSnapshot};
 use super::timeline::HistoryAncestry;
 use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
+use crate::merge::intent::IntentContext;
 use crate::merge::visible::VisibleEntry;
+use crate::record::RecordResult;
 
 /// The most commits in one name, which keeps names short enough for a header.
 const PARTS_MAX: usize = 32;
@@ -36,6 +39,26 @@ impl SnapshotEntry {
         let dots = dots.collect::<Vec<_>>().join(".");
         format!("{dots}_{}", self.blob.to_hex_with_len(CONTENT_HEX_DIGITS))
     }
+}
+
+/// The start of every [`tree_tag`].
+pub const TREE_TAG_PREFIX: &str = "tree-";
+
+/// Returns a tag that changes with every write at or below an entry. The entry's own tag covers only a directory's name.
+///
+/// # Errors
+/// Fails if the state cannot be read.
+pub fn tree_tag(at: IntentContext<'_>, top: VisibleEntry) -> RecordResult<String> {
+    let mut hasher = blake3::Hasher::new();
+    for found in at.walk(VolumePath::ROOT, vec![top], |_| true) {
+        let (path, entry) = found?;
+        let tag = SnapshotEntry::from(entry).tag();
+        hasher.update(&[path.as_bytes(), b"\0", tag.as_bytes(), b"\0"].concat());
+    }
+    Ok(format!(
+        "{TREE_TAG_PREFIX}{:.32}",
+        hasher.finalize().to_hex()
+    ))
 }
 
 /// Returns the dots in a file's tag.

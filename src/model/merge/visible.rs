@@ -212,6 +212,27 @@ pub fn entries_for_name(
     Ok(out)
 }
 
+/// Returns the entry of a file at its primary name, or else at its first hard link.
+pub(crate) fn find_file(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    id: FileId,
+) -> RecordResult<Option<VisibleEntry>> {
+    let Some(record) = state.record(src, id)? else {
+        return Ok(None);
+    };
+    let place = match record.name_entry() {
+        None => state.name_entries(src, &record)?.into_iter().next(),
+        primary => primary,
+    };
+    let Some(place) = place else {
+        return Ok(None);
+    };
+    let dirs = unified_dir_ids(src, state, place.parent)?;
+    let mut all = entries_for_name(src, state, &dirs, &place.name)?.into_iter();
+    Ok(all.find(|entry| entry.id() == id))
+}
+
 /// Returns the ids of the directories unified with `dir`, including `dir`.
 ///
 /// # Errors

@@ -197,6 +197,13 @@ impl Record {
             || (self.derived.links > 0 && !self.visible_versions().is_empty())
     }
 
+    /// Returns the number of the file's names.
+    pub(crate) fn count_names(&self) -> u32 {
+        self.derived
+            .links
+            .saturating_add(self.name_entry().is_some().into())
+    }
+
     /// Returns whether the record has an asserted version or location. Otherwise only children or
     /// hard links keep the file alive.
     #[must_use]

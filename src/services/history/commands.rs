@@ -152,8 +152,31 @@ pub struct RestoreCommand {
     /// Restores the file that is at the path now, even if another file had the path in that state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_file: bool,
+    /// The path in that state, if the chosen version had another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_path: Option<VolumePath>,
+    /// The [`RestorePreview::seen`] of the question. The command fails if it would now remove something else.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seen: Option<String>,
 }
 command!(RestoreCommand, "restore" => ChangeReport, NO_TIMEOUT, ENDS_WITH_CLIENT);
+
+impl RestoreCommand {
+    /// The failure of a restore that would remove something else than the user has seen.
+    pub const OUTDATED: &str = "the files have changed meanwhile, so nothing was restored";
+
+    /// Restores a path from the same path in the state `at`.
+    #[must_use]
+    pub fn new(of: PathRequest, at: String) -> Self {
+        Self {
+            of,
+            at,
+            follows_file: false,
+            former_path: None,
+            seen: None,
+        }
+    }
+}
 
 /// Lists what a restore would remove, and restores nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,6 +198,11 @@ command!(FixRevisionCommand, "fix-revision" => Option<String>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreDeletedCommand(pub PathRequest);
 command!(RestoreDeletedCommand, "restore-deleted" => ChangeReport, NO_TIMEOUT, ENDS_WITH_CLIENT);
+
+/// Returns the tag of a directory with all that is below it, for the condition of a deletion. A missing path has none.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TreeTagCommand(pub PathRequest);
+command!(TreeTagCommand, "tree-tag" => Option<String>, NO_TIMEOUT);
 
 /// Lists deleted files, newest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -235,6 +263,7 @@ impl HistoryService {
         table.add_blocking(self, |this, command| this.merges(&command));
         table.add_blocking(self, |this, command| this.diff(&command));
         table.add_blocking(self, Self::list_deleted);
+        table.add_blocking(self, |this, TreeTagCommand(of)| this.read_tree_tag(of));
         table.add_blocking(self, |this, command| this.list_entries(&command));
         table.add_blocking(self, |this, command| this.show_entry(&command));
         table.add_blocking(self, |this, command: UndoCommand| {

@@ -1,4 +1,4 @@
-//! Serves `cellfs deleted`, and `cellfs restore` without a revision.
+//! Serves `cellfs deleted`, `cellfs restore` without a revision, and the tag that guards the deletion of a directory.
 //!
 //! Threads: a blocking thread of the runtime.
 
@@ -10,6 +10,8 @@ use cellfs_base::id::Oid;
 use cellfs_base::{calendar, clock};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::deleted::{DeletionList, DeletionQuery, FileDeletion};
+use cellfs_model::history::version::tree_tag;
+use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::model::FileKind;
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
@@ -19,24 +21,23 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::commands::{DeletedFilesCommand, RestoreCommand};
+use super::entries::reports::shorten_json;
 use super::reports::{
     ChangeReport, DeletedDirectory, DeletedFiles, DeletedRef, RestorableFile, SkipReason,
     SkippedPath,
 };
 use super::restore::shorten_to_fit;
-use super::{HistoryService, use_current_name};
+use super::{FULL_LIST_BYTES_MAX, HistoryService, use_current_name};
 use crate::handover::holdings::{self, HoldingCheck};
 use crate::handover::wire::ContentName;
 use crate::inventory::InventoryItem;
 use crate::inventory::kinds::ContentKind;
 use crate::volumes::commands::PathRequest;
 
-/// The most bytes of files in a report, which must fit one response.
-const REPORTED_BYTES_MAX: usize = 768 << 10;
-/// More files than this never fit a report.
-const FILES_MAX: u32 = 4096;
-/// So many refs fit a report beside the files.
-const REFS_MAX: usize = 200;
+/// The most files in a report.
+const FILES_MAX: u32 = 100_000;
+/// The search for files that are not temporary ends at this number of files.
+const SEARCHED_FILES_MAX: usize = 4096;
 
 /// How long the list waits for the members to say which content they have.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
@@ -88,6 +89,7 @@ impl HistoryService {
                 unavailable: unavailable.contains(&file.content.1),
                 path: file.path,
                 former_path: file.former_path,
+                directory: file.content.0 == FileKind::Dir,
                 size: file.size.filter(|size| !purged || *size > 0),
                 time: file.time,
                 node,
@@ -96,20 +98,19 @@ impl HistoryService {
             }
         };
         let mut files: Vec<_> = list.files.into_iter().map(describe).collect();
-        let count = files.len();
-        let mut bytes = 0;
-        files.retain(|file| {
-            bytes += serde_json::to_vec(file).map_or(0, |json| json.len());
-            bytes <= REPORTED_BYTES_MAX
-        });
+        let unlisted = shorten_json(&mut files, FULL_LIST_BYTES_MAX);
+        let mut refs = self.list_deleted_refs(&volume, &query)?;
+        let more_refs = refs.len() > query.limit;
+        refs.truncate(query.limit);
         Ok(DeletedFiles {
             volume: volume.name().to_string(),
-            more: list.has_more || files.len() < count,
+            more: list.has_more || unlisted > 0,
             files,
             directory: list
                 .directory
                 .map(|(path, revision)| DeletedDirectory { path, revision }),
-            refs: self.list_deleted_refs(&volume, &query)?,
+            refs,
+            more_refs,
         })
     }
 
@@ -128,7 +129,7 @@ impl HistoryService {
                 .files
                 .iter()
                 .filter(|file| !is_transient_path(&file.path));
-            if !list.has_more || missed.count() >= query.limit || wider.limit >= FILES_MAX as usize
+            if !list.has_more || missed.count() >= query.limit || wider.limit >= SEARCHED_FILES_MAX
             {
                 break list;
             }
@@ -145,6 +146,7 @@ impl HistoryService {
         Ok(list)
     }
 
+    /// Lists one more than the limit, if there are so many.
     fn list_deleted_refs(
         &self,
         volume: &Volume,
@@ -159,7 +161,7 @@ impl HistoryService {
             .inventory
             .with_version_index(volume, |index| {
                 index.update(volume, &volume.view())?;
-                index.list_deleted_refs(volume, query.since_ms, query.limit.min(REFS_MAX))
+                index.list_deleted_refs(volume, query.since_ms, query.limit + 1)
             })?;
         let describe = |deletion: RefDeletion| DeletedRef {
             full_name: deletion.name,
@@ -207,6 +209,21 @@ impl HistoryService {
             .collect()
     }
 
+    pub(super) fn read_tree_tag(&self, of: PathRequest) -> CommandResult<Option<String>> {
+        let volume = self.volumes.require_received(of.volume)?;
+        let view = volume.settled_view(&of.path);
+        let at = IntentContext {
+            src: volume.source(&view),
+            state: &view.state,
+        };
+        let read = || {
+            at.lookup_path(&of.path.names())?
+                .map(|top| tree_tag(at, top))
+                .transpose()
+        };
+        Ok(read().map_err(VolumeError::from)?)
+    }
+
     pub(super) fn restore_deleted(&self, of: PathRequest) -> CommandResult<ChangeReport> {
         let volume = self.volumes.require_received(of.volume.clone())?;
         volume.flush_for_command(&of.path)?;
@@ -215,11 +232,7 @@ impl HistoryService {
             || history.last_state(&history_tip(&volume.view()), &of.path, &is_transient_path);
         let last = volume.repo().read_across_prunes(find)?;
         let at = last.revision;
-        let mut report = self.restore(&RestoreCommand {
-            of,
-            at,
-            follows_file: false,
-        })?;
+        let mut report = self.restore(&RestoreCommand::new(of, at))?;
 
         let reason = SkipReason::DeletedEarlier;
         let missed = last.deleted_earlier.into_iter();

@@ -9,7 +9,7 @@ mod facts;
 pub mod reports;
 mod walk;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 
 use cellfs_base::id::Oid;
@@ -427,9 +427,21 @@ impl HistoryService {
     }
 }
 
+/// Keeps the first change of each kind, so that many deletions hide no new file, and then the first others.
 fn keep_first_changes(mut entry: HistoryEntry) -> HistoryEntry {
-    entry.more_changes = entry.changes.len().saturating_sub(NAMED_CHANGES_MAX) as u64;
-    entry.changes.truncate(NAMED_CHANGES_MAX);
-    entry.changes.shrink_to_fit();
+    let mut kinds = BTreeSet::new();
+    let mut positions = Vec::from_iter(0..entry.changes.len());
+    positions.sort_by_cached_key(|position| {
+        let change = &entry.changes[*position];
+        change.is_git_internal() || !kinds.insert(change.change)
+    });
+    positions.truncate(NAMED_CHANGES_MAX.max(kinds.len()));
+    positions.sort_unstable();
+
+    entry.more_changes = (entry.changes.len() - positions.len()) as u64;
+    entry.changes = positions
+        .iter()
+        .map(|position| entry.changes[*position].clone())
+        .collect();
     entry
 }

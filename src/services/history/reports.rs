@@ -59,7 +59,7 @@ impl LogEntry {
 pub struct DeletedFiles {
     /// The volume's name.
     pub volume: String,
-    /// The files, newest first. Temporary files come after all others.
+    /// The files and empty directories, newest first. Temporary files come after all others.
     pub files: Vec<RestorableFile>,
     /// Whether there are further files, beyond the limit or the size of an answer.
     pub more: bool,
@@ -69,6 +69,9 @@ pub struct DeletedFiles {
     /// The deleted branches and tags, newest first, if the list is for the whole volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refs: Vec<DeletedRef>,
+    /// Whether there are further branches or tags.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub more_refs: bool,
 }
 
 /// A deleted branch or tag, as it was last.
@@ -95,6 +98,9 @@ pub struct RestorableFile {
     /// The path in the revision, if that is another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_path: Option<VolumePath>,
+    /// Whether the path is an empty directory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub directory: bool,
     /// The size in bytes. Null if the content is gone and its size with it.
     pub size: Option<u64>,
     /// The time of the deletion in Unix seconds. Before a cut of the history, the latest possible time.
@@ -187,6 +193,9 @@ pub struct ChangeReport {
     pub changed: u64,
     /// Number of removed entries.
     pub removed: u64,
+    /// The entries that a restore has removed, as far as they fit an answer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed_paths: Vec<VolumePath>,
     /// The files that a restore has left as they are.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<SkippedPath>,
@@ -219,8 +228,10 @@ pub struct RestorePreview {
     pub at: String,
     /// Number of entries that would be removed.
     pub removed: u64,
-    /// The first of those entries.
+    /// Those entries, as far as they fit an answer.
     pub removed_paths: Vec<VolumePath>,
+    /// A fingerprint of all those entries.
+    pub seen: String,
 }
 
 /// A file that a restore leaves as it is.

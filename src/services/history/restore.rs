@@ -27,11 +27,12 @@ use cellfs_volume::removal::unfinished::require_at_rest;
 use cellfs_volume::{ChangeRequest, Volume};
 use tokio::runtime::Handle;
 
-use super::HistoryService;
 use super::commands::RestoreCommand;
+use super::entries::reports::shorten_json;
 use super::reports::{ChangeReport, RestorePreview, SkipReason, SkippedPath};
 use super::stores::require_unused;
 use super::unprotected::list_unprotected;
+use super::{FULL_LIST_BYTES_MAX, HistoryService};
 use crate::handover::holdings::{self, HoldingCheck};
 use crate::handover::wire::ContentName;
 use crate::inventory::kinds::{ContentKind, CopyHolding};
@@ -39,8 +40,6 @@ use crate::inventory::{InventoryItem, own_holding};
 
 /// The most bytes of paths in a report, which must fit one response.
 const REPORTED_BYTES_MAX: usize = 128 << 10;
-/// The most paths in a preview.
-const PREVIEWED_PATHS_MAX: usize = 20;
 
 /// For each manifest head, why its content cannot be read, if it cannot.
 type LargeVerdicts = HashMap<Oid, Option<SkipReason>>;
@@ -67,6 +66,8 @@ struct RestorableContent {
     past: VolumeSnapshot,
     /// See [`RestoreSource::follows_file`].
     follows_file: bool,
+    /// See [`RestoreSource::former_path`].
+    former_path: Option<VolumePath>,
     /// See [`RestoreSource::pointers`].
     pointers: HashMap<Oid, Oid>,
     /// The entries that must not come back to their paths.
@@ -174,6 +175,7 @@ impl RestorableContent {
             snapshot: &self.past,
             spec,
             follows_file: self.follows_file,
+            former_path: self.former_path.as_ref(),
             pointers: &self.pointers,
             is_readable,
         }
@@ -184,12 +186,10 @@ impl RestorableContent {
         &self,
         source: &RestoreSource<'_>,
         top: &VolumePath,
-        entries: &[SnapshotEntry],
+        plan: &RestorePlan,
     ) -> HistoryResult<Vec<SkippedPath>> {
-        let keys: HashSet<_> = entries.iter().map(key_of).collect();
-        // A file may have had another name then.
-        let at_path = self.past.find(top)?.filter(|_| !self.follows_file);
-        let start = at_path.or_else(|| entries.first().cloned());
+        let keys: HashSet<_> = plan.skipped.iter().map(key_of).collect();
+        let start = plan.origin.clone();
         let mut stack = Vec::from_iter(
             start
                 .filter(|_| !keys.is_empty())
@@ -328,29 +328,13 @@ fn refuse_filtered_tree(
     Ok(())
 }
 
-/// Finds the paths of the first entries that a plan removes at or below `top`.
-fn list_removed(
-    present: &VolumeSnapshot,
-    top: &VolumePath,
-    plan: &RestorePlan,
-) -> HistoryResult<Vec<VolumePath>> {
-    let wanted = plan.removed_entries.len().min(PREVIEWED_PATHS_MAX);
-    let mut stack = Vec::from_iter(present.find(top)?.map(|entry| (top.clone(), entry)));
-    let mut paths = Vec::new();
-    while paths.len() < wanted
-        && let Some((path, entry)) = stack.pop()
-    {
-        if let Some(dir) = &entry.dir {
-            let below = present.list(dir)?.into_iter().rev();
-            stack.extend(below.map(|entry| (path.join(&entry.name), entry)));
-        }
-        if let Some(id) = entry.id
-            && plan.removed_entries.contains(&(id, entry.name))
-        {
-            paths.push(path);
-        }
+/// Returns a fingerprint of what a plan removes.
+fn hash_removals(plan: &RestorePlan) -> String {
+    let mut hasher = blake3::Hasher::new();
+    for path in &plan.removed_paths {
+        hasher.update(path.as_bytes()).update(b"\0");
     }
-    Ok(paths)
+    hasher.finalize().to_hex()[..32].to_owned()
 }
 
 impl HistoryService {
@@ -391,11 +375,12 @@ impl HistoryService {
             past,
             barred,
             follows_file: request.follows_file,
+            former_path: request.former_path.clone(),
             pointers: HashMap::new(),
             damaged: HashSet::new(),
             large: None,
         };
-        content.follow_pointers(self, &path)?;
+        content.follow_pointers(self, request.former_path.as_ref().unwrap_or(&path))?;
         Ok(content)
     }
 
@@ -409,11 +394,14 @@ impl HistoryService {
         let at = history.fix_relative_time(&request.at)?;
         let plan = self.prepare_restore(request)?.plan_trial(self, request)?;
 
-        let present = history.current_snapshot(&history_tip(&volume.view()));
+        let seen = hash_removals(&plan);
+        let mut removed_paths = plan.removed_paths;
+        shorten_json(&mut removed_paths, FULL_LIST_BYTES_MAX);
         Ok(RestorePreview {
             at,
             removed: plan.removed,
-            removed_paths: list_removed(&present, &request.of.path, &plan)?,
+            removed_paths,
+            seen,
         })
     }
 
@@ -449,6 +437,7 @@ impl HistoryService {
         content.damaged = list_damaged_blobs(&volume, &trial);
         drop(trial);
         content.large = Some(verdicts);
+        let seen = request.seen.clone();
         let made = volume.apply_changes_at(&request.of.path, move |view, stage, mint| {
             let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
                 stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
@@ -457,11 +446,15 @@ impl HistoryService {
             let is_readable = |entry: &_| content.find_obstacle(entry).is_none();
             let source = content.source(&spec, &is_readable);
             let now = history_tip(view);
-            let plan = history.restore(&now, &path, &source, mint, &mut keep)?;
+            let mut plan = history.restore(&now, &path, &source, mint, &mut keep)?;
+            if seen.is_some_and(|seen| seen != hash_removals(&plan)) {
+                return Err(CommandError::failed(RestoreCommand::OUTDATED).hint("try again"));
+            }
+            shorten_json(&mut plan.removed_paths, FULL_LIST_BYTES_MAX);
             for store in history.list_touched_stores(&now, &plan)? {
                 require_unused(&content.volume, &history, &now, &store)?;
             }
-            let mut skipped = content.list_skipped(&source, &path, &plan.skipped)?;
+            let mut skipped = content.list_skipped(&source, &path, &plan)?;
             if let [only] = skipped.as_slice()
                 && only.path == path
             {
@@ -482,6 +475,7 @@ impl HistoryService {
                     made: plan.made,
                     changed: plan.changed,
                     removed: plan.removed,
+                    removed_paths: plan.removed_paths,
                     more_skipped,
                     skipped,
                     ..ChangeReport::default()

@@ -33,7 +33,6 @@ use self::layout::LayoutChecker;
 use self::plan::{FileReversal, plan_files};
 use self::present::PresentFiles;
 use self::records::record_reversals;
-use super::HistoryService;
 use super::commands::UndoCommand;
 use super::entries::changes::{
     AppearanceReader, EntryTransitions, describe_transition, tidy_changes,
@@ -44,8 +43,9 @@ use super::entries::reports::{
 use super::entries::{find_entry, name_successor};
 use super::reports::SkipReason;
 use super::stores::require_unused;
+use super::{FULL_LIST_BYTES_MAX, HistoryService};
 
-/// The most bytes of each list in a report, which must fit one response.
+/// The most bytes of each list in a report, apart from the removals.
 const REPORTED_BYTES_MAX: usize = 256 << 10;
 /// The digits of an entry's id in the subject of its undo.
 const SUBJECT_DIGITS: usize = 10;
@@ -150,6 +150,8 @@ impl UndoPlanner {
             }
         }
         tidy_changes(&mut changes);
+        changes.sort_by_key(|change| change.change != FileChangeKind::Deleted);
+        let removals = changes.partition_point(|change| change.change == FileChangeKind::Deleted);
 
         let left_alone = plan.reversals.iter().filter_map(|reversal| {
             Some(LeftAlonePath {
@@ -167,10 +169,15 @@ impl UndoPlanner {
         }
 
         let lists = serde_json::to_vec(&(&changes, &skipped)).unwrap_or_default();
+        let mut others = changes.split_off(removals);
+        let more_changes = shorten_json(&mut changes, FULL_LIST_BYTES_MAX)
+            + shorten_json(&mut others, REPORTED_BYTES_MAX);
+        changes.append(&mut others);
         UndoReport {
             entry: self.entry.clone(),
             seen: blake3::hash(&lists).to_hex()[..32].to_owned(),
-            more_changes: shorten_json(&mut changes, REPORTED_BYTES_MAX),
+            removals: removals as u64,
+            more_changes,
             changes,
             more_skipped: shorten_json(&mut skipped, REPORTED_BYTES_MAX),
             skipped,

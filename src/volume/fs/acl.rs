@@ -7,11 +7,13 @@
 //! mode, and between a concurrent `chmod` and `setfacl` the later call sets the mode. An access ACL
 //! equivalent to the mode is not stored.
 //!
-//! The kernel enforces the ACLs that the module reports.
+//! The kernel enforces the ACLs that the module reports. Only [`super::past_access`] evaluates them itself.
 
 use std::collections::BTreeMap;
 
 use cellfs_model::record::model::{FileKind, XattrName};
+
+use super::PastReader;
 
 /// Attribute name of a file's access ACL.
 pub(super) const ACCESS: &[u8] = b"system.posix_acl_access";
@@ -68,6 +70,47 @@ impl PosixAcl {
         let entries: Option<Vec<AclEntry>> = entries.iter().map(parse_entry).collect();
         let all = Self(entries?);
         all.is_valid().then_some(all)
+    }
+
+    /// Returns the ACL of a file that has only the mode 0.
+    pub(super) fn minimal() -> Self {
+        let entry = |tag| AclEntry {
+            tag,
+            perm: 0,
+            id: UNDEFINED_ID,
+        };
+        Self(
+            [AclTag::Owner, AclTag::Group, AclTag::Others]
+                .map(entry)
+                .to_vec(),
+        )
+    }
+
+    /// Returns whether a user who is not the owner has the permission bits `wanted`, whichever of the groups that
+    /// are in doubt the user is in. `group` is the owning group.
+    pub(super) fn allows_other_user(&self, user: &PastReader, group: u32, wanted: u32) -> bool {
+        let find = |tag| self.0.iter().find(|entry| entry.tag == tag);
+        let mask = find(AclTag::Mask).map_or(7, |mask| mask.perm);
+        let grants = |entry: &AclEntry| u32::from(entry.perm & mask) & wanted == wanted;
+        let is_named = |entry: &&AclEntry| entry.tag == AclTag::User && entry.id == user.uid;
+        if let Some(entry) = self.0.iter().find(is_named) {
+            return grants(entry);
+        }
+
+        let mut may_be_refused = false;
+        for entry in &self.0 {
+            let is_member = match entry.tag {
+                AclTag::Group => user.is_in(group),
+                AclTag::NamedGroup => user.is_in(entry.id),
+                _ => continue,
+            };
+            if is_member == Some(true) && grants(entry) {
+                return true;
+            }
+            may_be_refused |= is_member != Some(false) && !grants(entry);
+        }
+        let others = find(AclTag::Others).map_or(0, |others| others.perm);
+        !may_be_refused && u32::from(others) & wanted == wanted
     }
 
     fn is_valid(&self) -> bool {
@@ -239,6 +282,24 @@ mod tests {
         assert!(!plain.is_extended());
         assert_eq!(plain.bits(), 0o754);
         assert_eq!(effective_acl(ACCESS, &plain.bytes(), 0o754), None);
+    }
+
+    #[test]
+    fn a_group_that_is_in_doubt_can_only_refuse() {
+        let may_read = |mode, groups: &[u32], has_all_groups| {
+            let groups = groups.to_vec();
+            let user = PastReader {
+                uid: 9,
+                groups,
+                has_all_groups,
+            };
+            PosixAcl::minimal()
+                .with_bits(mode)
+                .allows_other_user(&user, 7, 4)
+        };
+        assert!(may_read(0o644, &[], false) && may_read(0o640, &[7], false));
+        assert!(may_read(0o604, &[], true) && !may_read(0o604, &[7], true));
+        assert!(!may_read(0o604, &[], false) && !may_read(0o640, &[], false));
     }
 
     #[test]

@@ -35,6 +35,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::TooLarge(_) => libc::EFBIG,
         VolumeError::Interrupted => libc::EINTR,
         VolumeError::PastEnd => libc::ENXIO,
+        VolumeError::Denied => libc::EACCES,
         VolumeError::ReadOnly => libc::EROFS,
         VolumeError::Unsupported(_) => libc::EOPNOTSUPP,
         VolumeError::Name(InvalidName::TooLong(_)) => libc::ENAMETOOLONG,

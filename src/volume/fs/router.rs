@@ -86,7 +86,7 @@ impl VolumeFs {
     /// Returns an inode's extended attributes as programs see them.
     pub(super) fn all_xattrs(&self, ino: InodeNumber) -> FsResult<BTreeMap<XattrName, Vec<u8>>> {
         self.with_rerouting(ino, || match self.route(ino) {
-            Virtual(tree) => tree.xattrs(ino),
+            Virtual(tree) => tree.xattrs(ino, self.past_guard()),
             Local => Ok(BTreeMap::new()),
             Table => self.table_xattrs(ino),
         })
@@ -111,7 +111,7 @@ impl VolumeFs {
     /// Fails with `NotDir`, or on an object store error.
     pub fn lookup(&self, dir: InodeNumber, name: &[u8]) -> FsResult<Option<InodeStat>> {
         match self.route(dir) {
-            Virtual(tree) => tree.lookup(dir, name),
+            Virtual(tree) => tree.lookup(dir, name, self.past_guard()),
             Table if snapshot_dir::is_snapshot_dir_name(dir, name) => {
                 self.snapshot_dir.getattr(snapshot_dir::TOP).map(Some)
             }
@@ -132,11 +132,29 @@ impl VolumeFs {
         }
     }
 
-    /// Returns whether the kernel may cache a directory's entries until invalidated. Snapshots are
-    /// immutable, but a relative name such as `at/10min` resolves differently over time.
+    /// Returns whether a name in a directory can mean another entry without any change, as `at/10min` does.
     #[must_use]
-    pub fn may_cache_entries(&self, dir: InodeNumber) -> bool {
-        dir != snapshot_dir::AT
+    pub fn has_moving_names(&self, dir: InodeNumber) -> bool {
+        dir == snapshot_dir::AT
+    }
+
+    /// Returns whether the entries of a directory depend on the user and on today's permissions. The kernel
+    /// shares its caches among all users, so it must keep neither the names nor the listing.
+    #[must_use]
+    pub fn has_guarded_names(&self, dir: InodeNumber) -> bool {
+        snapshot_dir::is_snapshot_inode(dir)
+            && ![snapshot_dir::TOP, snapshot_dir::AT].contains(&dir)
+    }
+
+    /// Fails unless the reader may list a directory of the past.
+    ///
+    /// # Errors
+    /// Fails with `Denied`, for a stale inode, or on an object store error.
+    pub fn check_listable(&self, dir: InodeNumber) -> FsResult<()> {
+        match self.route(dir) {
+            Virtual(tree) => tree.check_listable(dir, self.past_guard()),
+            Local | Table => Ok(()),
+        }
     }
 
     /// Drops `n` kernel references to an inode.
@@ -162,7 +180,7 @@ impl VolumeFs {
     /// Fails with `Invalid` if the inode is not a symbolic link, or on an object store error.
     pub fn readlink(&self, ino: InodeNumber) -> FsResult<Vec<u8>> {
         self.with_rerouting(ino, || match self.route(ino) {
-            Virtual(tree) => tree.readlink(ino),
+            Virtual(tree) => tree.readlink(ino, self.past_guard()),
             Local => self.volume.local().with_path(ino, |path| {
                 Ok(path.read_link()?.into_os_string().into_vec())
             }),
@@ -176,7 +194,7 @@ impl VolumeFs {
     /// Fails with `NotDir`, or on an object store error.
     pub fn list(&self, dir: InodeNumber) -> FsResult<Vec<ReaddirEntry>> {
         let mut entries = match self.route(dir) {
-            Virtual(tree) => return tree.list(dir),
+            Virtual(tree) => return tree.list(dir, self.past_guard()),
             Local => Vec::new(),
             Table => self.table_list(dir)?,
         };
@@ -218,7 +236,7 @@ impl VolumeFs {
             self.check_inode_writable(ino)?;
         }
         self.with_rerouting(ino, || match self.route(ino) {
-            Virtual(tree) => tree.open(ino),
+            Virtual(tree) => tree.open(ino, self.past_guard()),
             // An earlier handle may have written past the page cache.
             Local => self
                 .open_local(ino, access.write)

@@ -5,6 +5,8 @@
 //! Inode numbers come from a reserved range and are hashes of the snapshot, the parent and the
 //! name. The inode table can therefore be a fixed-size cache. After an unopened inode is evicted,
 //! the kernel gets `ESTALE` and looks up the path again.
+//!
+//! Invariant: every request that starts from a name or opens an inode passes a [`PastGuard`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::num::NonZeroUsize;
@@ -15,6 +17,7 @@ use std::time::{Duration, Instant};
 use cellfs_base::clock;
 use cellfs_base::id::Oid;
 use cellfs_base::name::{EntryName, SNAPSHOT_DIR_NAME};
+use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
 use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
 use cellfs_model::history::{HistoryError, HistoryTip, VolumeHistory};
@@ -23,7 +26,8 @@ use lru::LruCache;
 
 use super::dir::ReaddirEntry;
 use super::holes::blocks_of;
-use super::{CallerCredentials, FsResult, InodeStat, OpenMode, attr_at, xattr};
+use super::past_access::{PastAccess, PastGuard};
+use super::{CallerCredentials, FsResult, InodeStat, OpenMode, acl, attr_at, xattr};
 use crate::Volume;
 use crate::error::VolumeError;
 use crate::history::view::View;
@@ -45,7 +49,8 @@ const SPEC_TTL: Duration = Duration::from_secs(1);
 const FIRST_HANDLE: u64 = 1 << 32;
 
 /// Whether an inode is in `.cellfs`, or `.cellfs` itself.
-pub(super) fn is_snapshot_inode(ino: InodeNumber) -> bool {
+#[must_use]
+pub fn is_snapshot_inode(ino: InodeNumber) -> bool {
     ino & RANGE_MASK == RANGE
 }
 
@@ -72,7 +77,15 @@ struct SnapshotInode {
     snapshot: VolumeSnapshot,
     entry: Arc<SnapshotEntry>,
     parent: InodeNumber,
+    /// The path in the snapshot.
+    path: VolumePath,
     size: u64,
+}
+
+impl SnapshotInode {
+    fn require(&self, guard: PastGuard<'_>, access: PastAccess) -> FsResult<()> {
+        guard.require(&self.entry, &self.path, access)
+    }
 }
 
 #[derive(Debug)]
@@ -184,7 +197,12 @@ impl SnapshotDir {
         }
     }
 
-    pub(super) fn lookup(&self, dir: InodeNumber, name: &[u8]) -> FsResult<Option<InodeStat>> {
+    pub(super) fn lookup(
+        &self,
+        dir: InodeNumber,
+        name: &[u8],
+        guard: PastGuard<'_>,
+    ) -> FsResult<Option<InodeStat>> {
         let name = EntryName::new(name)?;
         match (dir, name.as_bytes()) {
             (TOP, b"at") => return Ok(self.fixed_inode_stat(AT)),
@@ -195,7 +213,9 @@ impl SnapshotDir {
                     return Ok(None);
                 };
                 let entry = snapshot.root_entry()?;
-                return self.bind(AT, &snapshot, entry, &snapshot.key()).map(Some);
+                return self
+                    .bind(AT, &snapshot, entry, VolumePath::default(), &snapshot.key())
+                    .map(Some);
             }
             (CONFLICTS, _) => return Err(VolumeError::NotDir),
             _ => {}
@@ -203,10 +223,13 @@ impl SnapshotDir {
 
         let parent = self.node(dir)?;
         let d = parent.entry.dir.as_ref().ok_or(VolumeError::NotDir)?;
-        match parent.snapshot.lookup(d, &name)? {
-            Some(e) => self.bind(dir, &parent.snapshot, e, &[]).map(Some),
-            None => Ok(None),
-        }
+        parent.require(guard, PastAccess::Search)?;
+        let Some(entry) = parent.snapshot.lookup(d, &name)? else {
+            return Ok(None);
+        };
+        let path = parent.path.join(&name);
+        guard.require(&entry, &path, PastAccess::See)?;
+        self.bind(dir, &parent.snapshot, entry, path, &[]).map(Some)
     }
 
     fn bind(
@@ -214,6 +237,7 @@ impl SnapshotDir {
         parent: InodeNumber,
         snapshot: &VolumeSnapshot,
         e: SnapshotEntry,
+        path: VolumePath,
         snapshot_key: &[u8],
     ) -> FsResult<InodeStat> {
         let ino = inode_number(parent, e.name.as_bytes(), snapshot_key);
@@ -222,6 +246,7 @@ impl SnapshotDir {
             snapshot: snapshot.clone(),
             entry: Arc::new(e),
             parent,
+            path,
         };
         let stat = self.stat(ino, &node);
         self.table().nodes.put(ino, node);
@@ -263,7 +288,18 @@ impl SnapshotDir {
         }
     }
 
-    pub(super) fn list(&self, dir: InodeNumber) -> FsResult<Vec<ReaddirEntry>> {
+    pub(super) fn check_listable(&self, dir: InodeNumber, guard: PastGuard<'_>) -> FsResult<()> {
+        if self.fixed_inode_stat(dir).is_some() {
+            return Ok(());
+        }
+        self.node(dir)?.require(guard, PastAccess::List)
+    }
+
+    pub(super) fn list(
+        &self,
+        dir: InodeNumber,
+        guard: PastGuard<'_>,
+    ) -> FsResult<Vec<ReaddirEntry>> {
         let mut out = match dir {
             TOP => vec![
                 ReaddirEntry::new(AT, EntryName::new("at")?, FileKind::Dir),
@@ -274,10 +310,15 @@ impl SnapshotDir {
             _ => {
                 let n = self.node(dir)?;
                 let d = n.entry.dir.as_ref().ok_or(VolumeError::NotDir)?;
-                let entry = |e: SnapshotEntry| {
-                    ReaddirEntry::new(inode_number(dir, e.name.as_bytes(), &[]), e.name, e.kind)
-                };
-                n.snapshot.list(d)?.into_iter().map(entry).collect()
+                n.require(guard, PastAccess::List)?;
+                let mut entries = Vec::new();
+                for entry in n.snapshot.list(d)? {
+                    if guard.permits(&entry, &n.path.join(&entry.name), PastAccess::See)? {
+                        let ino = inode_number(dir, entry.name.as_bytes(), &[]);
+                        entries.push(ReaddirEntry::new(ino, entry.name, entry.kind));
+                    }
+                }
+                entries
             }
         };
         out.sort_unstable_by_key(|e| e.cookie);
@@ -292,21 +333,36 @@ impl SnapshotDir {
         })
     }
 
-    /// Returns the extended attributes as reported to programs.
-    pub(super) fn xattrs(&self, ino: InodeNumber) -> FsResult<BTreeMap<XattrName, Vec<u8>>> {
+    /// Returns the extended attributes as reported to programs. Without the permission to read the file, only its ACLs remain.
+    pub(super) fn xattrs(
+        &self,
+        ino: InodeNumber,
+        guard: PastGuard<'_>,
+    ) -> FsResult<BTreeMap<XattrName, Vec<u8>>> {
         if self.fixed_inode_stat(ino).is_some() {
             return Ok(BTreeMap::new());
         }
         let n = self.node(ino)?;
-        Ok(xattr::effective_xattrs(&n.entry.xattrs, n.entry.mode))
+        let mut all = xattr::effective_xattrs(&n.entry.xattrs, n.entry.mode);
+        // The kernel keeps the ACLs for all users, so they must not depend on the reader.
+        if !all.keys().all(|name| acl::is_acl(name))
+            && !guard.permits(&n.entry, &n.path, PastAccess::Read)?
+        {
+            all.retain(|name, _| acl::is_acl(name));
+        }
+        Ok(all)
     }
 
     /// Opens a file for reading.
-    pub(super) fn open(&self, ino: InodeNumber) -> FsResult<OpenMode> {
+    pub(super) fn open(&self, ino: InodeNumber, guard: PastGuard<'_>) -> FsResult<OpenMode> {
         if ino == CONFLICTS {
             let now = history_tip(&self.volume.view());
             let all = self.history.conflicts(&now)?;
-            let json = serde_json::json!({ "conflicts": *all, "v": 1 });
+            let mut shown = Vec::new();
+            for conflict in all.iter() {
+                shown.extend(guard.permits_conflict(conflict)?.then_some(conflict));
+            }
+            let json = serde_json::json!({ "conflicts": shown, "v": 1 });
             let mut text = serde_json::to_vec_pretty(&json).map_err(std::io::Error::other)?;
             text.push(b'\n');
             let handle = self.next.fetch_add(1, Ordering::Relaxed);
@@ -318,6 +374,7 @@ impl SnapshotDir {
         }
 
         let n = self.node(ino)?;
+        n.require(guard, PastAccess::Read)?;
         let head = data_of(&n).manifest();
         let hold = head.map(|head| self.volume.hold_content(head));
         // A program sees only the errno, so the log gives the cause.
@@ -389,10 +446,11 @@ impl SnapshotDir {
         }
     }
 
-    pub(super) fn readlink(&self, ino: InodeNumber) -> FsResult<Vec<u8>> {
+    pub(super) fn readlink(&self, ino: InodeNumber, guard: PastGuard<'_>) -> FsResult<Vec<u8>> {
         if self.fixed_inode_stat(ino).is_some() || self.node(ino)?.entry.kind != FileKind::Symlink {
             return Err(VolumeError::Invalid("not a symbolic link"));
         }
+        self.node(ino)?.require(guard, PastAccess::See)?;
         self.read(ino, 0, 0, u32::MAX)
     }
 

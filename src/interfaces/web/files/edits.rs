@@ -3,9 +3,11 @@
 //! Invariant: a form carries the tag of the entry that its question showed, and the change fails if
 //! the entry has another tag by then. Nothing replaces an existing entry.
 
+use cellfs_base::listing::EntryDescription;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
 use cellfs_services::files::{GuestEntry, ReceivedBody};
+use cellfs_services::history::commands::TreeTagCommand;
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use maud::html;
 
@@ -108,6 +110,22 @@ pub(crate) async fn rename(place: &VolumePlace<'_>) -> PageResult<ActionOutcome>
     ))
 }
 
+/// Returns the tag that the deletion of an entry must find. For a directory, it covers all that is below.
+pub(super) async fn read_deletion_tag(
+    place: &VolumePlace<'_>,
+    entry: &EntryDescription,
+) -> PageResult<String> {
+    let mut tag = None;
+    if entry.kind == "directory" && place.request.may_write() {
+        let _turn = place.request.gateway.page_queue.enter().await;
+        tag = place
+            .request
+            .run(TreeTagCommand(place.to_command()))
+            .await?;
+    }
+    Ok(tag.unwrap_or_else(|| entry.etag.clone()))
+}
+
 pub(crate) async fn ask_delete(place: &VolumePlace<'_>) -> PageResult<PageView> {
     let entry = place.stat(None).await?;
     let is_folder = entry.kind == "directory";
@@ -124,7 +142,9 @@ pub(crate) async fn ask_delete(place: &VolumePlace<'_>) -> PageResult<PageView> 
     } else {
         "Delete this file?"
     };
-    let action = place.link("delete").with("seen", entry.etag);
+    let action = place
+        .link("delete")
+        .with("seen", read_deletion_tag(place, &entry).await?);
     let button = html! { button.danger { "Delete" } };
     let back = place.parent_or_self().link("files");
     Ok(PageView::question(

@@ -30,6 +30,10 @@ pub(super) async fn show(
     let is_markdown =
         is_short && markdown::is_markdown(place) && matches!(preview, ShownContent::Text(_));
     let shows_source = place.request.fields.has("source");
+    let page = place
+        .link("files")
+        .at(at)
+        .with("now", place.request.fields.bytes("now"));
     let neighbours = link_neighbours(place, at).await?;
     let files = &place.request.gateway.files;
     let located = match at {
@@ -59,8 +63,8 @@ pub(super) async fn show(
                 (neighbours)
                 @if is_markdown {
                     header { (tabs("Form of the text", [
-                        ("Rendered", place.link("files").at(at), !shows_source),
-                        ("Source", place.link("files").at(at).with("source", "1"), shows_source),
+                        ("Rendered", page.clone(), !shows_source),
+                        ("Source", page.clone().with("source", "1"), shows_source),
                     ])) }
                 }
                 @if is_markdown && !shows_source { (markdown::frame(place, at, &file.etag)) } @else { (preview.to_markup()) }

@@ -10,6 +10,7 @@ use cellfs_volume::fs::by_path::{PathChange, PathEdit};
 use hyper::Response;
 use maud::{Html, html};
 
+use super::edits::read_deletion_tag;
 use super::{PAGE_ENTRIES, archive};
 use crate::http::{ResponseBody, decode_escapes};
 use crate::web::address::escape;
@@ -67,12 +68,17 @@ pub(crate) async fn answer(folder: &VolumePlace<'_>) -> PageResult<Response<Resp
     let mut items = Vec::new();
     for place in &places {
         let entry = place.stat(None).await?;
+        let tag = if verb == b"move" {
+            entry.etag.clone()
+        } else {
+            read_deletion_tag(place, &entry).await?
+        };
         items.push(html! {
             li {
                 (name(place.name()))
                 @if entry.kind == "directory" { " and everything in it" }
                 input type="hidden" name="pick" value=(escape(&place.name()).to_string());
-                input type="hidden" name="seen" value=(entry.etag);
+                input type="hidden" name="seen" value=(tag);
             }
         });
     }

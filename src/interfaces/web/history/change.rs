@@ -9,7 +9,7 @@ use hyper::StatusCode;
 use maud::{Html, html};
 
 use super::entries::{render_origin, render_paths, render_undo_button, scope_of};
-use super::{change_badge, change_kind, describe_versions};
+use super::{change_badge, change_kind, describe_versions, find_other_place, name_other_path};
 use crate::web::error::{PageError, PageResult};
 use crate::web::files::preview::ShownContent;
 use crate::web::layout::{MainTab, PageView};
@@ -29,12 +29,20 @@ async fn describe_version(place: &VolumePlace<'_>, id: String) -> PageResult<His
             "that version is unknown, or has changed nothing here",
         )
     })?;
-    let changes = version.paths.iter().map(|path| FileChangeReport {
-        path: path.path.clone(),
-        change: change_kind(path),
-        from: None,
-        former_path: None,
-        directory: path.kind == "directory",
+    let former = find_other_place(place, "from").path;
+    let changes = version.paths.iter().map(|path| {
+        let has_moved = path.path == place.path && former != place.path;
+        FileChangeReport {
+            path: path.path.clone(),
+            change: if has_moved {
+                FileChangeKind::Edited
+            } else {
+                change_kind(path)
+            },
+            from: None,
+            former_path: has_moved.then(|| former.clone()),
+            directory: path.kind == "directory",
+        }
     });
     Ok(HistoryEntry {
         id,
@@ -121,13 +129,22 @@ async fn compare(
         new = ShownContent::load(file, after).await;
     }
 
+    let target = if change.path == place.path {
+        find_other_place(place, "now")
+    } else {
+        file.clone()
+    };
+    let restore = target
+        .link("restore")
+        .at(before)
+        .with("from", name_other_path(&target, &former.path));
     let comparison = old.compare(&new, file).await?;
     Ok(html! {
         section.card.flush {
             header {
                 h2.path { (change_badge(kind)) span { (render_paths(change)) } }
                 @if before.is_some() && file.request.may_write() {
-                    a.button.small href=(former.link("restore").at(before)) { "Restore the version before" }
+                    a.button.small href=(restore) { "Restore the version before" }
                 }
             }
             @match comparison {

@@ -1,6 +1,6 @@
 //! Brings back an earlier state of a file or a directory.
 //!
-//! Invariants: nothing that exists is replaced before a question has shown it. `cellfs restore`
+//! Invariants: nothing that exists is replaced or removed before a question has shown it. `cellfs restore`
 //! follows files across paths and writes as the node, so a token instead reads one old file and
 //! writes it, as it could through the API.
 
@@ -11,15 +11,20 @@ use cellfs_base::listing::ListingQuery;
 use cellfs_base::readable::format_count;
 use cellfs_base::tasks;
 use cellfs_services::files::{PathContents, StoredContent, UploadSource};
-use cellfs_services::history::commands::RestoreCommand;
+use cellfs_services::history::commands::{
+    PreviewRestoreCommand, RestoreCommand, RestoreDeletedCommand,
+};
+use cellfs_services::history::reports::RestorePreview;
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use futures::future::BoxFuture;
 use maud::html;
 
+use super::{find_other_place, name_other_path, render_in_full};
+use crate::web::address::PageAddress;
 use crate::web::error::{PageError, PageResult};
 use crate::web::layout::{ActionOutcome, MainTab, PageView};
 use crate::web::request::VolumePlace;
-use crate::web::widgets::{name, revision};
+use crate::web::widgets::{badge, name, revision};
 
 const READ_BYTES: usize = 512 << 10;
 const SKIPPED_LINES_MAX: usize = 20;
@@ -29,46 +34,86 @@ fn refuse_folder() -> PageError {
         .hint("open a file in the past, and restore that")
 }
 
+fn link_question(place: &VolumePlace<'_>, at: &str) -> PageAddress {
+    let fields = &place.request.fields;
+    let address = place.link("restore").at(Some(at));
+    address
+        .with("from", fields.bytes("from"))
+        .with("deleted", fields.bytes("deleted"))
+}
+
+fn make_command(place: &VolumePlace<'_>, at: &str) -> RestoreCommand {
+    let former = find_other_place(place, "from").path;
+    RestoreCommand {
+        former_path: (former != place.path).then_some(former),
+        seen: place.request.fields.text("removals"),
+        ..RestoreCommand::new(place.to_command(), at.to_owned())
+    }
+}
+
 pub(crate) async fn ask(place: &VolumePlace<'_>) -> PageResult<PageView> {
-    let at = place.request.required("at")?;
-    let is_folder = place.stat(Some(&at)).await?.kind == "directory";
-    if is_folder && !place.request.is_owner() {
+    let request = place.request;
+    let at = request.required("at")?;
+    let former = find_other_place(place, "from");
+    // A deleted directory may have had another path in the revision.
+    let is_folder =
+        request.fields.has("deleted") || former.stat(Some(&at)).await?.kind == "directory";
+    if is_folder && !request.is_owner() {
         return Err(refuse_folder());
     }
 
     let present = place.find(None).await?;
+    let mut preview = RestorePreview {
+        at: at.clone(),
+        ..RestorePreview::default()
+    };
+    if is_folder && present.is_some() {
+        preview = request
+            .run(PreviewRestoreCommand(make_command(place, &at)))
+            .await?;
+    }
     let shown = if place.path.is_root() {
         place.name()
     } else {
         place.path.as_bytes().to_vec()
     };
+    let removals = preview.removed_paths.iter();
+    let removals =
+        removals.map(|path| html! { (badge("red", "Remove")) span { (name(path.as_bytes())) } });
     let fields = html! {
         p { strong { (name(shown)) } " will be as it was at " (revision(&at)) ", on all nodes." }
+        @if preview.removed > 0 {
+            div #removals {
+                p { "The restore removes " strong { (format_count(preview.removed, "entry", "entries")) } " that the directory did not have then:" }
+                (render_in_full(removals, preview.removed))
+            }
+        }
         @if present.is_some() {
             p {
-                @if is_folder { "Later changes in the directory are undone, and files that were added since are deleted. " }
+                @if is_folder { "Later changes in the directory are undone. " }
                 @else { "This replaces what is at that path now. " }
                 "The current state stays in the history."
             }
         }
     };
-    let action = place
-        .link("restore")
-        .at(Some(&at))
-        .with("seen", present.map(|found| found.etag).unwrap_or_default());
+
+    let action = link_question(place, &preview.at)
+        .with("seen", present.map(|found| found.etag).unwrap_or_default())
+        .with("removals", &preview.seen);
     let title = if is_folder {
         "Restore this directory?"
     } else {
         "Restore this file?"
     };
     let button = html! { button.primary { "Restore" } };
+    let back = former.link("files").at(Some(&at));
     Ok(PageView::question(
         MainTab::History,
         title,
         &fields,
         action,
         button,
-        &place.link("files").at(Some(&at)),
+        &back.with("now", name_other_path(&former, &place.path)),
     ))
 }
 
@@ -78,7 +123,7 @@ pub(crate) async fn apply(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> 
     let seen = request.fields.text("seen");
     if place.find(None).await?.map(|found| found.etag) != seen {
         return Ok(ActionOutcome {
-            next: place.link("restore").at(Some(&at)),
+            next: link_question(place, &at),
             notice: None,
         });
     }
@@ -86,36 +131,47 @@ pub(crate) async fn apply(place: &VolumePlace<'_>) -> PageResult<ActionOutcome> 
     let next = place.link("files");
     let restored = html! { "Restored " (name(place.name())) "." };
     if !request.is_owner() {
-        copy_from_past(place, &at, seen).await?;
+        copy_from_past(&find_other_place(place, "from"), place, &at, seen).await?;
         return Ok(ActionOutcome::done(next, &restored));
     }
 
-    let report = request
-        .run(RestoreCommand {
-            of: place.to_command(),
-            at,
-            follows_file: false,
-        })
-        .await?;
-    let skipped = report.skipped.len() as u64 + report.more_skipped;
-    Ok(
-        match (skipped, report.made + report.changed + report.removed) {
-            (0, 0) => ActionOutcome::with_notice(
-                next,
-                "blue",
-                &html! { "Nothing differed from that state, so nothing was changed." },
-            ),
-            (0, _) => ActionOutcome::done(next, &restored),
-            _ => ActionOutcome::with_notice(
-                next,
+    let commands = &request.gateway.commands;
+    let outcome = if request.fields.has("deleted") && seen.is_none() {
+        commands
+            .call(RestoreDeletedCommand(place.to_command()))
+            .await
+    } else {
+        commands.call(make_command(place, &at)).await
+    };
+    let report = match outcome {
+        Err(failure) if failure.what == RestoreCommand::OUTDATED => {
+            let message = html! { "The files have changed meanwhile, so nothing was restored yet. Look at the list again." };
+            return Ok(ActionOutcome::with_notice(
+                link_question(place, &at),
                 "yellow",
-                &html! {
-                    p { (format_count(skipped, "file", "files")) " could not be restored. Everything else was." }
-                    ul { @for file in report.skipped.iter().take(SKIPPED_LINES_MAX) { li { (name(file.path.as_bytes())) ": " (file.reason.describe()) } } }
-                },
-            ),
-        },
-    )
+                &message,
+            ));
+        }
+        outcome => outcome?,
+    };
+
+    let skipped = report.skipped.len() as u64 + report.more_skipped;
+    if skipped > 0 {
+        let lines = report.skipped.iter().take(SKIPPED_LINES_MAX);
+        let lines = lines.map(
+            |file| html! { span { (name(file.path.as_bytes())) ": " (file.reason.describe()) } },
+        );
+        let message = html! {
+            p { (format_count(skipped, "file", "files")) " could not be restored. Everything else was." }
+            (render_in_full(lines, skipped))
+        };
+        return Ok(ActionOutcome::with_notice(next, "yellow", &message));
+    }
+    if report.made + report.changed + report.removed == 0 {
+        let message = html! { "Nothing differed from that state, so nothing was changed." };
+        return Ok(ActionOutcome::with_notice(next, "blue", &message));
+    }
+    Ok(ActionOutcome::done(next, &restored))
 }
 
 /// An old version as the content of a write.
@@ -145,18 +201,23 @@ impl UploadSource for PastContent {
     }
 }
 
-async fn copy_from_past(place: &VolumePlace<'_>, at: &str, seen: Option<String>) -> PageResult<()> {
+async fn copy_from_past(
+    former: &VolumePlace<'_>,
+    place: &VolumePlace<'_>,
+    at: &str,
+    seen: Option<String>,
+) -> PageResult<()> {
     let PathContents::File {
         description,
         content,
         ..
-    } = place.read(Some(at), ListingQuery::default()).await?
+    } = former.read(Some(at), ListingQuery::default()).await?
     else {
         return Err(refuse_folder());
     };
     let files = &place.request.gateway.files;
     let status = files
-        .stat(&mut place.call(), place.path.clone(), Some(at.to_owned()))
+        .stat(&mut former.call(), former.path.clone(), Some(at.to_owned()))
         .await?;
     let edit = match &content {
         StoredContent::Buffered(target) if description.kind == "link" => {

@@ -5,16 +5,17 @@
 
 use cellfs_base::readable::format_count;
 use cellfs_services::history::commands::UndoCommand;
-use cellfs_services::history::entries::reports::{FileChangeKind, UndoReport};
+use cellfs_services::history::entries::reports::{FileChangeKind, FileChangeReport, UndoReport};
 use maud::{Html, html};
 
 use super::entries::{render_origin, render_paths};
+use super::render_in_full;
 use crate::web::error::PageResult;
 use crate::web::layout::{ActionOutcome, MainTab, PageView};
 use crate::web::request::VolumePlace;
 use crate::web::widgets::{badge, name, time};
 
-/// The lines of a list that show at first. The others are folded.
+/// The lines of a list that show at first. The others are folded, apart from removals.
 const OPEN_LINES_MAX: usize = 8;
 
 /// Undoes the entry of the request if the plan is still `seen`. Without that, it only plans.
@@ -49,7 +50,7 @@ fn render_list(lines: &[Html], count: u64) -> Html {
 }
 
 fn render_changes(report: &UndoReport) -> Html {
-    let lines = report.changes.iter().map(|change| {
+    let render = |change: &FileChangeReport| {
         let action = match change.change {
             FileChangeKind::Renamed => badge("gray", "Move back"),
             FileChangeKind::Created => badge("green", "Bring back"),
@@ -65,8 +66,21 @@ fn render_changes(report: &UndoReport) -> Html {
                 @if change.change == FileChangeKind::Merged { span.muted { " keeps its later edits" } }
             }
         }
-    });
-    render_list(&Vec::from_iter(lines), report.count_changes())
+    };
+    let (removals, others) = report.split_changes();
+    let others = Vec::from_iter(others.iter().map(render));
+    html! {
+        @if report.removals > 0 {
+            div #removals {
+                p { "It removes " strong { (format_count(report.removals, "path", "paths")) } ":" }
+                (render_in_full(removals.iter().map(render), report.removals))
+            }
+        }
+        @if let count @ 1.. = report.count_changes() - report.removals {
+            @if report.removals > 0 { p { "The other changes:" } }
+            (render_list(&others, count))
+        }
+    }
 }
 
 fn render_skipped(report: &UndoReport) -> Html {

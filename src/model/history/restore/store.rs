@@ -54,6 +54,7 @@ impl VolumeHistory {
             snapshot,
             spec: "",
             follows_file: false,
+            former_path: None,
             pointers: &HashMap::new(),
             is_readable: &|entry| {
                 is_readable((entry.kind, entry.blob))

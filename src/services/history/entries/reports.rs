@@ -220,8 +220,10 @@ pub struct LeftAlonePath {
 pub struct UndoReport {
     /// The entry.
     pub entry: HistoryEntry,
-    /// The first changes of the undo.
+    /// The removals of the undo, and then its first other changes.
     pub changes: Vec<FileChangeReport>,
+    /// The number of all removals.
+    pub removals: u64,
     /// The number of further changes.
     pub more_changes: u64,
     /// The first files that stay as they are.
@@ -244,6 +246,14 @@ impl UndoReport {
         self.changes.iter().any(returns).then_some(
             "Files that a .cellfsignore names have no history, so no undo brings them back.",
         )
+    }
+
+    /// Returns the listed removals, and the other listed changes.
+    #[must_use]
+    pub fn split_changes(&self) -> (&[FileChangeReport], &[FileChangeReport]) {
+        let is_removal = |change: &FileChangeReport| change.change == FileChangeKind::Deleted;
+        self.changes
+            .split_at(self.changes.partition_point(is_removal))
     }
 
     /// Returns the number of all changes.

@@ -16,8 +16,7 @@ use cellfs_base::limit::SYMLINK_BYTES_MAX;
 use cellfs_base::memory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::change_time::change_time;
-use cellfs_model::history::snapshot::SnapshotEntry;
+
 use cellfs_model::history::version::parse_tag;
 use cellfs_model::merge::intent;
 use cellfs_model::merge::intent::{EntryTarget, IntentContext, TypedBlob};
@@ -390,9 +389,7 @@ impl<'a> EditPlanner<'a> {
         };
         let target = self.locate(path, parents)?;
         let source = target.as_ref().and_then(|target| target.entry.clone());
-        let IntentContext { src, state } = self.context;
-        let dated = || change_time(src, state, &self.times, path);
-        change.check_conditions(source.clone().map(SnapshotEntry::from).as_ref(), dated)?;
+        self.check_conditions(change, source.as_ref())?;
         let missing = || PathRefusal::NotFound(path.clone());
         let target = target.ok_or_else(missing)?;
         match &change.edit {

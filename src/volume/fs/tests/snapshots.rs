@@ -60,6 +60,7 @@ pub(super) fn restore(
             snapshot: &past,
             spec: &at,
             follows_file: false,
+            former_path: None,
             pointers: &Default::default(),
             is_readable: &|_| true,
         };

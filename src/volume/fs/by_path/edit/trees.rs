@@ -1,17 +1,41 @@
 //! Plans the changes that can cover a whole tree: deletions, renames and copies. Threads: the volume's.
 
 use cellfs_base::path::VolumePath;
+use cellfs_model::history::change_time::change_time;
+use cellfs_model::history::snapshot::SnapshotEntry;
+use cellfs_model::history::version::{TREE_TAG_PREFIX, tree_tag};
 use cellfs_model::merge::intent::{self, IntentContext};
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::model::FileKind;
 
 use super::{EditPlanner, EditTarget};
-use crate::fs::by_path::{PathRefusal, PathResult, TREE_ENTRIES_MAX};
+use crate::fs::by_path::{PathChange, PathRefusal, PathResult, TREE_ENTRIES_MAX};
 
 impl EditPlanner<'_> {
     fn children(&self, dir: &VisibleEntry) -> PathResult<Vec<VisibleEntry>> {
         let IntentContext { src, state } = self.context;
         Ok(visible::list(src, state, &dir.dirs)?)
+    }
+
+    /// Fails unless the conditions of a change hold for the entry at its path. A tree's tag is a condition on all that is below.
+    pub(super) fn check_conditions(
+        &self,
+        change: &PathChange,
+        entry: Option<&VisibleEntry>,
+    ) -> PathResult<()> {
+        let conditions = &change.conditions;
+        let mut tags = conditions.if_match.iter().flatten();
+        if let Some(top) = entry.filter(|_| tags.any(|tag| tag.starts_with(TREE_TAG_PREFIX))) {
+            let tag = tree_tag(self.context, top.clone())?;
+            if conditions.permit_write(Some(&tag)) {
+                return Ok(());
+            }
+            return Err(PathRefusal::ConditionFailed(change.path.clone(), None).into());
+        }
+
+        let IntentContext { src, state } = self.context;
+        let dated = || change_time(src, state, &self.times, &change.path);
+        change.check_conditions(entry.cloned().map(SnapshotEntry::from).as_ref(), dated)
     }
 
     pub(super) fn delete(
