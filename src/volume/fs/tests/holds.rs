@@ -282,7 +282,7 @@ fn open_without_room_for_the_content_fails_and_offers_nothing() {
             &self,
             _: Oid,
             _: std::ops::Range<u64>,
-            _: std::time::Duration,
+            _: Duration,
         ) -> Result<(), ContentFetchError> {
             Err(ContentFetchError::NoRoom)
         }
