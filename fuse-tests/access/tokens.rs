@@ -231,7 +231,7 @@ fn without_a_token_the_status_and_the_health_have_only_the_color() {
     for (route, field) in [("/v1/status", "state"), ("/v1/health", "reasons")] {
         let fields = |(status, body): (u16, String)| {
             assert_eq!(status, 200, "{body}");
-            let answer: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+            let answer: Value = serde_json::from_str(&body).expect("JSON");
             Vec::from_iter(answer.as_object().expect("an object").keys().cloned())
         };
         assert_eq!(
