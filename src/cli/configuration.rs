@@ -93,7 +93,7 @@ impl NodeArgs {
         let setting = match dir {
             Some(_) => std::env::var("CELLFS_VOLUME")
                 .ok()
-                .or(file.volume.clone())
+                .or_else(|| file.volume.clone())
                 .or(stored.volume),
             None => all.volume.clone(),
         };

@@ -412,7 +412,7 @@ pub(super) fn run(args: &ImportArgs) -> CommandResult<()> {
                     volume,
                     client: None,
                 }
-                .run(&paths, &results)
+                .run(&paths, &results);
             });
         }
         // Only the workers hold these ends. If the node or the record fails, `done` is dropped,

@@ -15,7 +15,7 @@ use clap::Args;
 use super::args::{OutputArgs, VolumeArgs};
 use super::output::{
     TextTable, confirm, format_time, print_advice, print_json, print_line, print_note,
-    print_omitted, print_raw, sanitize, short_id,
+    print_omitted, sanitize, short_id,
 };
 use super::times::{complete_start, complete_state, require_zone, warn_of_clocks};
 use super::volume_paths::{resolve_target, select_volume};
