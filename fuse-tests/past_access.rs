@@ -60,7 +60,7 @@ const CHANGES: [(&str, bool); 22] = [
 fn old_versions_follow_the_permissions_of_today() {
     let lab = TestCluster::new();
     sh(&lab.path(""), "chmod 755 .");
-    let [a, b]: [RunningNode; 2] = lab.cell(2).try_into().ok().expect("two nodes");
+    let [a, b]: [RunningNode; 2] = lab.cell(2).try_into().expect("two nodes");
     let make = format!(
         "umask 022; for n in $(seq 0 {}); do mkdir -p $n/d; mkdir -m 700 $n/closed; echo old >$n/d/f
         setfattr -n user.note -v old $n/d/f; chown -R {OWNER}:{OWNER} $n; done",
@@ -134,7 +134,7 @@ fn names_and_link_targets_of_the_past_close_too() {
 fn the_list_of_conflicts_has_no_closed_names() {
     let lab = TestCluster::new();
     sh(&lab.path(""), "chmod 755 .");
-    let [a, b]: [RunningNode; 2] = lab.cell(2).try_into().ok().expect("two nodes");
+    let [a, b]: [RunningNode; 2] = lab.cell(2).try_into().expect("two nodes");
     commit(&a, "umask 022; mkdir open closed");
     wait_converged(&[&a, &b], "cell", SOON);
     a.cli(&["node", "pause"]);
