@@ -589,6 +589,7 @@ fn leave_offers_plain_files_and_names_the_volumes_without_a_folder() {
     laptop.cli(&["umount", text(&idle)]);
     desktop.cli(&["sync", "--level", "1"]);
 
+    assert_fails_with(&laptop.try_cli(&["node", "leave", "--export"]), "--yes");
     let (code, screen) = laptop.cli_on_terminal("node leave", "y\nn\n");
     assert!(
         code == Some(1) && screen.contains("The volume idle is not mounted"),
@@ -603,7 +604,7 @@ fn leave_offers_plain_files_and_names_the_volumes_without_a_folder() {
         &laptop,
         injection,
         &lab.path("trace"),
-        &["node", "leave", "--export"],
+        &["node", "leave", "--export", "--yes"],
     )
     .output();
     assert_eq!(killed.unwrap().status.code(), None);

@@ -32,7 +32,7 @@ fn a_read_only_member_changes_nothing() {
     a.cli(&["mirror", "add", &upstream, "--pull"]);
     let token = create_token(&a, "admin --rights admin");
     let a = a.stop();
-    let reader = reader.join(&ticket).start();
+    let reader = reader.join(&ticket).args(["--bring-files"]).start();
     let a = a.start();
     reader.wait_for("file", "one");
     assert!(b.cli(&["node", "list"]).contains("member (read-only)"));

@@ -18,6 +18,7 @@ fn invite(node: &RunningNode, role: &str) -> String {
 fn start_vault(setup: TestNodeBuilder, ticket: &str) -> RunningNode {
     setup
         .serve()
+        .args(["--bring-files"])
         .join(ticket)
         .args(["--backups", "30d"])
         .start()
@@ -197,7 +198,11 @@ fn former_members_join_a_rescued_cell_without_their_purges() {
     let rescued = rescued.start();
     let desktop = lab.node("desktop").join(&invite(&rescued, "admin")).start();
     let rescued = rescued.stop();
-    let laptop = lab.node("laptop").join(&invite(&desktop, "admin")).start();
+    let laptop = lab
+        .node("laptop")
+        .args(["--bring-files"])
+        .join(&invite(&desktop, "admin"))
+        .start();
     let vault = start_vault(lab.node("vault"), &invite(&desktop, "reader"));
     let rescued = rescued.start();
     laptop.wait_for("thesis", "final text");
@@ -292,7 +297,11 @@ fn a_rescued_cell_refuses_a_later_cut_from_a_node_that_cannot_set_it_aside() {
     );
 
     leave(laptop);
-    let laptop = lab.node("laptop").join(&invite(&rescued, "admin")).start();
+    let laptop = lab
+        .node("laptop")
+        .args(["--bring-files"])
+        .join(&invite(&rescued, "admin"))
+        .start();
     laptop.write("new", "new");
     rescued.wait_for("new", "new");
     assert!(run_line(&laptop, "log thesis --volume cell").contains("created"));

@@ -64,6 +64,6 @@ pub(super) fn leave_with_export(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);
     let dir = cell.mounted_path(node, "")?;
     require(cell.members().len() > 1)?;
-    let reply = run_export(cell, node, &dir, &["node", "leave", "--export"])?;
+    let reply = run_export(cell, node, &dir, &["node", "leave", "--export", "--yes"])?;
     finish_leave(cell, vec![node], &[reply])
 }
