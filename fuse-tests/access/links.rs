@@ -91,7 +91,7 @@ fn a_link_gives_the_present_file_on_every_node_and_nothing_else() {
     assert_eq!(request(a, secret_of(&link), &past, &[]).0, 403);
 
     // An ordinary token keeps its history, and is no link.
-    let ordinary = create_token(a, "ordinary --path /docs");
+    let ordinary = create_token(a, "ordinary --path /docs --history");
     assert_eq!(request(a, &ordinary, &past, &[]), (200, "draft".to_owned()));
     assert_eq!(curl(&link.replace(secret_of(&link), &ordinary), &[]).0, 403);
 
