@@ -294,7 +294,7 @@ fn an_invitation_for_a_path_opens_nothing_else() {
         assert_fails(&invite(path), 5, "the rest of its folder");
     }
     assert_fails(&invite("trip"), 5, "--cell NAME");
-    assert_eq!(a.cli(&["node", "tickets"]), "no tickets");
+    assert_eq!(a.cli(&["node", "tickets"]), "");
     assert!(invite("").status.success());
 
     let work = lab.mount_point("work").display().to_string();

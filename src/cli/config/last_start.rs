@@ -36,7 +36,7 @@ const FIRST_VOLUME_KEY: &str = "first volume";
 /// The entry of a record's settings that has the directory in which the flag `--before-accept` runs its command.
 const CHECK_DIR_KEY: &str = "directory of before-accept";
 
-/// The end of a record, by which releases up to 0.4.0 compared two starts. Nothing reads it, but their records must open.
+/// The last fields of the stored format. Nothing reads them, but a record that has values there must open.
 type FormerExposure = (
     SocketAddr,
     Option<SocketAddr>,
@@ -235,7 +235,7 @@ impl LastStart {
         self.find_dir(WORKING_DIR_KEY)
     }
 
-    /// Returns the directory in which the flag `--before-accept` ran its command. Releases up to 0.4.0 did not record it.
+    /// Returns the directory in which the flag `--before-accept` ran its command. A record may lack that entry.
     pub(in crate::cli) fn check_dir(&self) -> Option<PathBuf> {
         self.find_dir(CHECK_DIR_KEY).or_else(|| self.working_dir())
     }

@@ -6,7 +6,7 @@ use cellfs_base::config::paths::default_state;
 use cellfs_base::config::{ConfigLayer, NodeOptions};
 use cellfs_base::named_cells::{self, DEFAULT_CELL};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::members::WITHHELD_JOIN;
+use cellfs_services::members::explain_withheld_join;
 use cellfs_services::members::join_target::JoinTarget;
 use cellfs_services::members::standing::{NodeStanding, identify_hosts, list_used_volumes};
 
@@ -172,7 +172,7 @@ pub(super) fn plan_node(
             if args.bring_files {
                 plan.may_change_cell = true;
             } else if can_stay && !can_ask() && !list_used_volumes(&node.state).is_empty() {
-                print_note(format!("Warning: {WITHHELD_JOIN}"));
+                print_note(format!("Warning: {}", explain_withheld_join(&node.state)));
                 plan.withholds_join = true;
             } else {
                 confirm_move(&node.state)?;

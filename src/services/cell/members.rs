@@ -38,14 +38,10 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::known_acts::KnownActs;
+pub use self::warnings::explain_withheld_join;
 
 /// The members that get the same request at once.
 const CALLS_AT_ONCE: usize = 16;
-
-/// The warning of a service that has started without its join.
-pub const WITHHELD_JOIN: &str = "this node has not joined the cell that its setting `join` names, because that cell would \
-    get all its files, with their history. To agree, run `cellfs serve --join TICKET --bring-files` for this node. \
-    Otherwise remove the setting, and start the node again";
 
 /// The cell's members as this node knows them.
 pub struct MemberService {

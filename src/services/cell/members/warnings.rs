@@ -1,9 +1,24 @@
 //! Words the disputes, the cloned machines and a withheld join for `cellfs status` and the health.
 
+use std::path::Path;
+
 use cellfs_base::id::NodeId;
+use cellfs_base::path::quote_for_shell;
 use cellfs_network::peers::{ClonedIdentity, MemberDispute};
 
-use super::{MemberService, WITHHELD_JOIN, member_argument};
+use super::{MemberService, member_argument};
+
+/// Returns the warning of a service that has started without its join.
+#[must_use]
+pub fn explain_withheld_join(state: &Path) -> String {
+    // Without the state directory, a pasted command could send the files of the default node.
+    format!(
+        "this node has not joined the cell that its setting `join` names, because that cell would get all its files, \
+         with their history. To agree, run `cellfs serve --state {} --join TICKET --bring-files`. Otherwise remove \
+         the setting, and start the node again",
+        quote_for_shell(state)
+    )
+}
 
 impl MemberService {
     /// Returns a sentence for each pair of nodes of which this node cannot tell which one is right.
@@ -36,7 +51,7 @@ impl MemberService {
     /// Returns a sentence while the node stays alone, because nobody has agreed to its join.
     pub fn describe_withheld_join(&self) -> Option<String> {
         (self.options.is_join_withheld && self.others().is_empty())
-            .then(|| WITHHELD_JOIN.to_owned())
+            .then(|| explain_withheld_join(&self.options.state))
     }
 
     /// Returns a sentence for each member that runs on two machines.
