@@ -488,7 +488,7 @@ fn choose_volume(named: Option<&VolumeName>, all: &[VolumeName]) -> CommandResul
 
 /// What an item has become in the target.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum WrittenEntry {
+enum ExtractedEntry {
     Inode,
     /// A further name of a file, which gets its attributes through its first name.
     HardLink,
@@ -524,7 +524,7 @@ impl ExtractionRun<'_> {
                     written.push(item);
                 }
                 Ok(entry) => {
-                    if entry == WrittenEntry::Inode && self.is_verified() {
+                    if entry == ExtractedEntry::Inode && self.is_verified() {
                         without_attributes.push(item);
                     }
                     written.push(item);
@@ -645,14 +645,14 @@ impl ExtractionRun<'_> {
         &mut self,
         item: &ExtractionItem,
         first_name: Option<&VolumePath>,
-    ) -> Result<WrittenEntry, ContentFailure> {
+    ) -> Result<ExtractedEntry, ContentFailure> {
         let path = &item.path;
         if path.starts_with(&self.names.dir) {
             self.target.ensure_directory(&self.names.dir)?;
         }
         if let Some(first_name) = first_name {
             let Err(error) = self.target.link(first_name, path) else {
-                return Ok(WrittenEntry::HardLink);
+                return Ok(ExtractedEntry::HardLink);
             };
             let reason = format!("written as a copy, because a hard link failed: {error}");
             self.report.add_target_problem(path, reason);
@@ -660,7 +660,7 @@ impl ExtractionRun<'_> {
         match &item.content {
             ItemContent::Directory => {
                 self.target.create_directory(path)?;
-                return Ok(WrittenEntry::Inode);
+                return Ok(ExtractedEntry::Inode);
             }
             ItemContent::Special(kind, device) => self.target.create_node(path, *kind, *device)?,
             ItemContent::Symlink(source) => {
@@ -675,7 +675,7 @@ impl ExtractionRun<'_> {
         if !self.is_verified() {
             self.target.set_attributes(path, &item.attributes);
         }
-        Ok(WrittenEntry::Inode)
+        Ok(ExtractedEntry::Inode)
     }
 
     fn report_failure(&mut self, item: &ExtractionItem, failure: ContentFailure) {
