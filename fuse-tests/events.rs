@@ -8,7 +8,7 @@ use std::path::Path;
 
 use harness::git::{commit_all, git};
 use harness::observers::{
-    BackgroundProcess, curl_route, fetch_route, parse_events, summary, url_token_header,
+    BackgroundProcess, curl_route, fetch_route, own_token_header, parse_events, summary,
 };
 use harness::{RunningNode, SOON, TestCluster, wait_until};
 use serde_json::Value;
@@ -39,7 +39,7 @@ fn versions(node: &RunningNode, args: &[&str]) -> Vec<Value> {
 fn every_version_arrives_once_across_a_kill_and_a_restart() {
     let lab = TestCluster::new();
     let node = lab.first("n1");
-    let token = url_token_header(&node, &["--write"]);
+    let token = own_token_header(&node);
     let watch = BackgroundProcess::watch(node.state(), &["--volume", "cell"], lab.path("watch"));
     watch.wait_for_output("watching from cursor");
     let mut first = stream(&node, "?volume=cell", &[&token], &lab.path("first"));

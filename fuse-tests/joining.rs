@@ -9,7 +9,7 @@ use testkit::noise;
 
 /// Returns the body of the answer to a listing of the volume, followed by the status.
 fn list_by_http(node: &RunningNode, volume: &str) -> String {
-    let url = node.url("cell");
+    let url = node.url(volume);
     let (server, _) = url.rsplit_once('/').expect("a URL");
     run(Command::new("curl")
         .args(["-s", "--noproxy", "*", "-w", "%{http_code}"])

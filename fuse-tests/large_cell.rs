@@ -56,7 +56,7 @@ fn levels_copies_drains_and_purges_reach_members_without_a_link() {
     nodes[20].write("medium", &medium);
     wait_for_same(&nodes, "medium", &medium);
     nodes[1].cli(&["volume", "create", "few", "--nodes", "n2,n12,n22,n32"]);
-    let header = url_token_header(&nodes[1], &["--write"]);
+    let header = url_token_header(&nodes[1], &["--write", "--volume", "few"]);
     let body = lab.path("body");
     fs::write(&body, &medium).expect("written");
     let upload = ["-H", &header, "-T", body.to_str().expect("UTF-8")];

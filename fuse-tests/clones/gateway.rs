@@ -47,7 +47,7 @@ fn pushes_work_after_the_program_file_is_gone() {
     let work = init(lab.path("work"));
     write(&work, "a", "a\n");
     commit_all(&work, "first");
-    for url in [url.replace("cell.git", "later.git"), url] {
+    for url in [node.url("later"), url] {
         git(&work, &["push", "-q", &url, "main"]);
     }
     node.wait_for("a", "a\n");

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
-use harness::observers::{fetch_route, url_token_header};
+use harness::observers::{fetch_route, own_token_header};
 use harness::{RunningNode, SOON, TestCluster, git, wait_converged, wait_until};
 use rustix::io::Errno;
 use rustix::process::Signal;
@@ -21,7 +21,7 @@ pub(super) fn ordered_cell(lab: &TestCluster, count: usize) -> Vec<RunningNode> 
 }
 
 pub(super) fn send(node: &RunningNode, route: &str, args: &[&str]) -> (u16, String) {
-    let token = url_token_header(node, &["--write"]);
+    let token = own_token_header(node);
     fetch_route(node, route, &[&["-H", &token], args].concat())
 }
 

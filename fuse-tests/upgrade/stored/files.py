@@ -140,7 +140,7 @@ def record() -> None:
     run("git", "-C", "clone", "tag", "-a", "v1", "-m", "v1")
     push_file("clone", "pushed", "origin", "HEAD:main", "HEAD:refs/heads/side", "v1")
     run("git", "init", "-b", "main", "other")
-    push_file("other", "f", url(A, "--write").replace("/cell.git", "/other.git"), "main")
+    push_file("other", "f", url(A, "--write", "--volume", "other"), "main")
     Path("id").write_text(A.run("object", "add", "-", stdin=OBJECT) + "\n")
     A.run("node", "tags", "--set", "archive")
     A.run("copies", "pin", "a/large")
@@ -180,7 +180,7 @@ def check_history() -> None:
     others = [line for line in list_refs() if not line.endswith("refs/heads/main")]
     expect("the refs are kept", others, [line for line in recorded if line != main])
     clone_at(A, "clone", main.split()[0])
-    other = url(A).replace("/cell.git", "/other.git")
+    other = url(A, "--volume", "other")
     expect("the second volume has its branch", "refs/heads/main" in run("git", "ls-remote", other), True)
 
     commits = json.loads(Path("log.json").read_text())["log"]

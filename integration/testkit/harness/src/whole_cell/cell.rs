@@ -352,9 +352,16 @@ impl Cell {
         self.run_within(node, args, self.add_link_time(PATIENCE))
     }
 
-    /// Returns the URL of a node's HTTP port, with a token that may write.
+    /// Returns the URL of a node's HTTP port, with a token that may write in the main volume.
     pub fn find_server(&self, node: Node) -> StepResult<String> {
-        let url = self.run(node, &["volume", "url", "--write"]).accept()?;
+        self.find_server_of(node, "cell")
+    }
+
+    /// Like [`Self::find_server`], for any volume.
+    pub fn find_server_of(&self, node: Node, volume: &str) -> StepResult<String> {
+        let url = self
+            .run(node, &["volume", "url", "--write", "--volume", volume])
+            .accept()?;
         let (server, _) = url.rsplit_once('/').expect("a URL");
         Ok(server.to_owned())
     }
@@ -372,7 +379,10 @@ impl Cell {
             route,
             body,
         };
-        Ok(self.lab.call_http(node, &self.find_server(node)?, call))
+        let below = route.strip_prefix("/v1/files/");
+        let volume = below.and_then(|below| below.split(['/', '?']).next());
+        let server = self.find_server_of(node, volume.unwrap_or("cell"))?;
+        Ok(self.lab.call_http(node, &server, call))
     }
 
     /// Returns the status of a node, and of its main volume.

@@ -62,7 +62,8 @@ pub(super) fn write_and_edit(cell: &mut Cell, step: &Step) -> StepResult {
     cell.run(node, &["umount", folder]).accept()?;
     written?;
     for reader in cell.reachable_from(node) {
-        let url = format!("{}/v1/files/{volume}/huge", cell.find_server(reader)?);
+        let server = cell.find_server_of(reader, &volume)?;
+        let url = format!("{server}/v1/files/{volume}/huge");
         let mut curl = cell.lab.programs()?.client(reader, "curl");
         let reply = Reply::of(curl.args(["-sS", "--fail", "--max-time", "20", &url]));
         if reply.is_ok() && reply.stdout != new && (reader == node || reply.stdout != old) {
