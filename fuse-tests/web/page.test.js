@@ -115,9 +115,9 @@ test("one click gives a store the whole state of one node", async () => {
   fs.writeFileSync(at("desktop", "profile/000003.log"), "desktop");
   await untilFile("server", "profile/000003.log", "desktop");
   cli("laptop", "node", "resume");
-  await sees("Do not use it until it is settled");
+  await sees("Programs cannot open it until it is settled");
   await inspect(page, "conflicts-store");
-  const card = page.locator("section", { hasText: "Do not use it" });
+  const card = page.locator("section", { hasText: "Programs cannot open it" });
   const action = (await card.locator("form").first().getAttribute("action")) ?? "";
   assert.equal(await post(page, `${action}&seen=outdated`), 409);
   await follow(card.getByRole("button", { name: "from desktop" }));
