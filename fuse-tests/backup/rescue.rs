@@ -85,7 +85,8 @@ fn a_rescued_cell_names_each_former_rule_with_a_command_that_works() {
     first.write("ledger/book", "book");
     sync(&first);
     let server = format!("127.0.0.1:{}/a.git", free_port());
-    let mirror = format!("mirror add http://anna:hunter2@{server} --push --interval 5min");
+    let mirror =
+        format!("mirror add http://anna:hunter2@{server} --push --interval 5min --volume cell");
     let rules = [
         "order ledger --voters first --volume cell",
         "volume retention --keep-within 90d --keep-daily 0 --keep-monthly 0 --history --history-of nightly-* --yes",
@@ -186,7 +187,7 @@ fn former_members_join_a_rescued_cell_without_their_purges() {
     sync(&laptop);
     let rescued = copy_new_backup(&lab, &vault, "rescued");
 
-    laptop.cli(&["object", "remove", object.trim()]);
+    laptop.cli(&["object", "remove", object.trim(), "--volume", "cell"]);
     run_line(&laptop, "volume purge thesis --volume cell --yes");
     laptop.write("unsent", "later work");
     wait_converged(&[&laptop, &vault], "cell", SOON);
@@ -234,7 +235,12 @@ fn former_members_join_a_rescued_cell_without_their_purges() {
         let copy = warnings.split_once("--state ").expect(&warnings).1;
         let copy = Path::new(copy.split_once(';').expect(&warnings).0);
         let export = lab.path(&format!("{}.export", node.name()));
-        let args = ["volume", "export", export.to_str().expect("UTF-8")];
+        let args = [
+            "volume",
+            "export",
+            "--volume=cell",
+            export.to_str().expect("UTF-8"),
+        ];
         let output = harness::cellfs(copy, &args);
         assert!(output.status.success(), "{output:?}");
         assert_eq!(

@@ -226,7 +226,11 @@ impl TableRun {
         let result = self.run_line(&typed, row, trial);
         // Reading the state takes most of the time. The last trial of a row that only shows checks the earlier ones too.
         let is_deferred = row.effect == Effect::Shows && !trial.names_target;
-        let after = if is_deferred { before.clone() } else { read_state(&self.machine) };
+        let after = if is_deferred {
+            before.clone()
+        } else {
+            read_state(&self.machine)
+        };
         let changed = list_changed(&before, &after);
         self.known_state = Some(after);
 

@@ -84,7 +84,7 @@ fn kubo_survives_a_lost_node_and_frees_its_space() {
         tree=$(id two); added=$(cellfs object add two); [ "$tree" != "$added" ]
         (cellfs object stat "$tree" 2>&1 || true) | grep "$tree.*ipfs cat"
         cellfs object stat --chunks --json "$(id one)" | grep '"offset": *0' >/dev/null
-        for it in one two; do cellfs object remove "$(cellfs object add $it)"; done
+        for it in one two; do cellfs object remove "$(cellfs object add $it)" --volume cell; done
     "#,
     );
     let blocks: u64 = shell("find /mnt/ipfs/blocks -name '*.data' | wc -l")

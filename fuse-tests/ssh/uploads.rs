@@ -218,7 +218,7 @@ fn uploads_count_for_the_quota_and_obey_purges_and_the_approval() {
         .args(["--before-accept", REFUSE_PROGRAMS])
         .start();
     node.write("secret", "hunter2");
-    node.cli(&["volume", "quota", "400KiB"]);
+    node.cli(&["volume", "quota", "400KiB", "--volume", "cell"]);
     let script = r#"
 first, second = (one.open("/cell/" + name, WRITE | CREATE) for name in ("first", "second"))
 assert one.write(first, 0, b"x" * 250_000) == OK

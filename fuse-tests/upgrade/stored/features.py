@@ -116,7 +116,7 @@ def record_0_1(notes: dict[str, Any]) -> None:
     A.run("mirror", "add", "http://127.0.0.1:9/notes.git", "--push", "--volume", "notes")
     A.run("gossip", "kv", "set", "region", "eu")
     notes["object"] = A.run("object", "add", "-", "--level", "2", stdin=OBJECT)
-    A.run("object", "remove", A.run("object", "add", "-", stdin=b"a deleted object"))
+    A.run("object", "remove", "--volume", "cell", A.run("object", "add", "-", stdin=b"a deleted object"))
 
 
 def record_0_2(notes: dict[str, Any]) -> None:

@@ -621,7 +621,20 @@ impl RunningNode {
             history,
             "--yes",
         ];
-        self.cli(&[&command[..], &["--keep-daily", "0", "--keep-monthly", "0"]].concat())
+        self.cli(
+            &[
+                &command[..],
+                &[
+                    "--keep-daily",
+                    "0",
+                    "--keep-monthly",
+                    "0",
+                    "--volume",
+                    "cell",
+                ],
+            ]
+            .concat(),
+        )
     }
 
     /// Returns a ticket valid for `uses` joins.

@@ -21,6 +21,27 @@ use super::steps::{
 };
 use crate::SOON;
 
+/// The commands that refuse to choose among several volumes. They run outside the folders, and mean the main volume.
+const CHOOSY_COMMANDS: [&str; 17] = [
+    "copies drop",
+    "copies pin",
+    "copies unpin",
+    "mirror add",
+    "object remove",
+    "order",
+    "resolve",
+    "restore",
+    "share",
+    "undo",
+    "volume convert",
+    "volume default",
+    "volume export",
+    "volume protect",
+    "volume purge",
+    "volume quota",
+    "volume retention",
+];
+
 /// The number of machines that can run a node.
 pub const MACHINES: usize = 5;
 /// The name of the ignored file.
@@ -339,7 +360,15 @@ impl Cell {
 
     /// Runs a command of `cellfs`, and gives it up after a time.
     pub fn run_within(&self, node: Node, args: &[&str], limit: Duration) -> Reply {
-        self.lab.run_on_all(&[node], args, limit).remove(0)
+        let line = args.join(" ") + " ";
+        let needs_volume = CHOOSY_COMMANDS
+            .iter()
+            .any(|command| line.starts_with(&format!("{command} ")));
+        let mut args = args.to_vec();
+        if needs_volume && !line.contains(" --volume") {
+            args.push("--volume=cell");
+        }
+        self.lab.run_on_all(&[node], &args, limit).remove(0)
     }
 
     /// Runs a command of `cellfs` that ends by itself.
