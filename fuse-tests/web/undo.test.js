@@ -174,6 +174,13 @@ test("a directory that has changed since the question is not deleted", async () 
     await button("Delete").click();
     await page.getByText("has changed in the meantime").waitFor();
   }
+  await go(page, "files");
+  await page.locator("input[name=pick][value=doomed]").check();
+  await follow(button("Delete"));
+  change("desktop", "echo 4 > doomed/deep/seen");
+  await button("Delete").click();
+  await page.getByText("has changed in the meantime").waitFor();
+
   await go(page, "delete?path=doomed");
   await follow(button("Delete"));
   await untilFile("desktop", "doomed/deep/seen", null);
