@@ -60,7 +60,7 @@ fn a_hidden_file_fails_the_sync_until_it_is_adopted_or_moved_out() {
 fn assert_withheld(lab: &TestCluster, node: &RunningNode) {
     assert!(fs::read_dir(node.dir()).is_err());
     assert!(fs::write(node.at("new"), "text").is_err());
-    assert!(has_reason(node, "volume-lost"));
+    assert!(has_reason(node, "volume-incomplete"));
     assert_fails(node, &["sync", "--timeout", "1s"], "accept-loss cell");
     assert_fails(node, &["node", "scrub"], "accept-loss cell");
     assert_fails(
@@ -118,7 +118,7 @@ fn a_lone_node_withholds_a_lost_volume_until_it_is_back_or_given_up() {
 
         let node = stopped.start();
         assert_eq!(node.has("letter", "text"), is_put_back);
-        assert!(!has_reason(&node, "volume-lost"));
+        assert!(!has_reason(&node, "volume-incomplete"));
         node.cli(&["node", "scrub"]);
         node.cli(&["sync"]);
     }

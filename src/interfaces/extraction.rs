@@ -316,8 +316,9 @@ fn require_receipt(
         _ => false,
     };
     if is_lost()? {
-        let what =
-            format!("volume {volume} is lost: its files are missing from this state directory");
+        let what = format!(
+            "volume {volume} is lost: its files are missing, and the node has not received them from a member"
+        );
         let hint = "export on another node, or from an earlier backup; `cellfs status` has the other remedies";
         return Err(CommandError::failed(what).hint(hint));
     }

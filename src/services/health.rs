@@ -228,18 +228,10 @@ impl HealthService {
             LimitsStatus::of(volume)?.describe_excess(&self.volumes.name_of(volume.name()))
         });
         reasons.extend(full.map(|why| reason(Yellow, "quota-full", why)));
-        for id in volumes.iter().map(|volume| volume.name()) {
-            let code = if self.volumes.awaited.is_lost(id) {
-                "volume-lost"
-            } else {
-                "volume-incomplete"
-            };
-            reasons.extend(
-                self.volumes
-                    .describe_awaited(id)
-                    .map(|why| reason(Yellow, code, why)),
-            );
-        }
+        let awaited = volumes
+            .iter()
+            .filter_map(|volume| self.volumes.describe_awaited(volume.name()));
+        reasons.extend(awaited.map(|why| reason(Yellow, "volume-incomplete", why)));
         let stranded = describe_stranded_changes(&self.volumes).into_iter();
         reasons.extend(stranded.map(|why| reason(Yellow, "volume-removed", why)));
         let stuck = volumes

@@ -78,8 +78,8 @@ impl VolumeService {
             "start a member that has the volume, and this node fetches it".to_owned()
         };
         format!(
-            "volume {name} is lost: its files are missing from this node, so its folder and all clients get errors; \
-             {remedy}. To go on without the files, run: cellfs volume accept-loss {name}{node}"
+            "volume {name} is lost: its files are missing, and this node has not received them from a member, so its folder \
+             and all clients get errors; {remedy}. To go on without the files, run: cellfs volume accept-loss {name}{node}"
         )
     }
 
