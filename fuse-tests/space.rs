@@ -378,7 +378,7 @@ fn originals_below_and_beside_a_folder_are_named_but_not_counted() {
 
     fs::remove_file(folder.join("scan")).expect("removed");
     wait_for_parts(&node, &[("deleted", 2)]);
-    assert!(node.cli(&["space"]).contains("Add --volume NAME"));
+    assert!(node.cli(&["space"]).contains("add --volume NAME"));
 }
 
 #[needs::fuse]

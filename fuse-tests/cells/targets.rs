@@ -271,7 +271,7 @@ impl TableRun {
     /// Runs the command with its standard output in `~/said`. The terminal answers every question with no.
     fn run_line(&self, variables: &str, row: &Row, trial: Trial) -> ScriptResult {
         let script = format!(
-            "{variables}cd ~/{}\ncellfs {} >~/said",
+            "{variables}cd ~/{}\ncellfs >~/said {}",
             self.place.dir, row.line
         );
         if trial.has_terminal {

@@ -45,7 +45,7 @@ pub(super) struct RetentionArgs {
     /// Keep every version forever
     #[arg(long, conflicts_with_all = ["keep_within", "keep_daily", "keep_monthly", "history"])]
     keep_all: bool,
-    /// Accepted for the scripts of earlier releases, in which it asked for what is now the only behaviour
+    /// Changes nothing, because the command always keeps the parts that it is not given
     #[arg(long = "amend", hide = true)]
     _amend: bool,
     /// Show the effect of the policy without setting it

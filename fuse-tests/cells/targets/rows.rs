@@ -131,7 +131,9 @@ pub(super) fn list_rows() -> Vec<Row> {
         row("volume protect $T", Changes, Refuses).tidy("cellfs volume protect --off $NAMED"),
         row("order ${P}locked", Changes, Refuses).tidy("cellfs order --off ${HERE}locked"),
         row("copies pin ${P}pinned-$N", Changes, Refuses),
-        row("copies drop ${P}dropped-$N", Changes, Refuses),
+        // A lone node sets the rule, keeps the only copy, and fails.
+        row("copies drop ${P}film-$N || grep stays ~/said", Changes, Refuses)
+            .prepare("head -c 4200K /dev/urandom >$TOP/${BELOW}film-$N; cellfs sync $NAMED"),
         row("copies unpin ${P}notes", Changes, Refuses).prepare("cellfs copies pin $TOP/notes; cellfs copies pin $TOP/sub/notes"),
 
         // Destroying

@@ -252,7 +252,7 @@ impl LastStart {
         FILE_FORMAT.read(&state.join(FILE_NAME))
     }
 
-    /// Returns the volume of the node's first start. The record of an earlier release has only that of the last.
+    /// Returns the volume of the node's first start. A record without that entry gives the volume of the last start.
     pub(in crate::cli) fn first_volume(&self) -> Option<VolumeName> {
         let recorded = self.settings.get(FIRST_VOLUME_KEY);
         match recorded.or_else(|| self.settings.get("volume")) {
