@@ -22,7 +22,7 @@ use crate::cli::paths::quoted;
 use crate::cli::volume_paths::{follow_directory_links, follow_folder_link};
 
 /// The arguments that are paths in a folder. Other paths, such as the target of an export, choose nothing.
-const PATH_ARGUMENTS: [&str; 4] = ["path", "below", "words", "content"];
+const PATH_ARGUMENTS: [&str; 5] = ["path", "paths", "below", "words", "content"];
 
 /// The commands that can give access or destroy something.
 const GRANTING_OR_DESTROYING: [&str; 24] = [
