@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use cellfs_volume::Volume;
-use cellfs_volume::fs::by_path::PathChange;
-use cellfs_volume::history::path_levels::{list_changed_levels, list_edited_levels};
+use cellfs_volume::fs::by_path::{PathChange, PathEdit};
+use cellfs_volume::history::path_levels::{EditedPath, list_changed_levels, list_edited_levels};
 use cellfs_volume::history::view::View;
 use tokio::time::Instant;
 
@@ -15,6 +15,23 @@ use super::error::{FilesError, FilesResult};
 use super::store::FilesStore;
 use crate::levels::by_attribute::LEVEL_TIMEOUT;
 use crate::levels::reports::ReplicaReport;
+
+pub(super) fn list_edited_paths(changes: &[PathChange]) -> Vec<EditedPath> {
+    let mut edits = Vec::new();
+    for change in changes {
+        let path = change.path.clone();
+        match change.edit {
+            PathEdit::Transfer { is_copy: true, .. } => {}
+            PathEdit::Delete { .. } | PathEdit::Transfer { .. } | PathEdit::Rename(_) => {
+                edits.push(EditedPath::Removed(path));
+            }
+            _ if path.is_root() => {}
+            _ => edits.push(EditedPath::Written(path)),
+        }
+        edits.extend(change.destination().cloned().map(EditedPath::Arrived));
+    }
+    edits
+}
 
 /// The state of a volume before a write. A deletion takes the files along whose levels it must reach.
 pub struct LevelWatch {
@@ -43,10 +60,10 @@ impl LevelWatch {
         }
     }
 
-    /// Waits for the paths of committed `changes`, or else for all changed files. There is no report if none has a level.
+    /// Waits for the paths of committed `edits`, or else for all changed files. There is no report if none has a level.
     pub(super) async fn confirm(
         self,
-        changes: Option<Vec<PathChange>>,
+        edits: Option<Vec<EditedPath>>,
         deadline: Instant,
     ) -> FilesResult<Option<ReplicaReport>> {
         let after = self.volume.view();
@@ -54,8 +71,8 @@ impl LevelWatch {
         let volume = self.volume.clone();
         let before = self.before;
         let list = move |_: &FilesStore| {
-            Ok(match changes {
-                Some(changes) => list_edited_levels(&volume, &before, &after, &changes)?,
+            Ok(match edits {
+                Some(edits) => list_edited_levels(&volume, &before, &after, &edits)?,
                 None => list_changed_levels(&volume, &before, &after)?,
             })
         };

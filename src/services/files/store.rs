@@ -34,7 +34,7 @@ use super::error::{FilesError, FilesResult};
 use super::hot_files::{HotFileCache, HotFileKey};
 use super::link::{self, ForwardOutcome, ForwardedGrant};
 use super::operation::{FilesSubject, PathContents, ReadTarget, WriteOperation, WriteReceipt};
-use super::path_levels::LevelWatch;
+use super::path_levels::{LevelWatch, list_edited_paths};
 use super::paths::KnownUpload;
 use super::sight::{ClientSight, visibility_of};
 use super::upload::ReceivedBody;
@@ -562,7 +562,7 @@ impl FilesBackend for Arc<FilesStore> {
                     if call.awaits_path_levels {
                         watched = self
                             .watch_levels(volume)
-                            .map(|watch| (watch, changes.clone()));
+                            .map(|watch| (watch, list_edited_paths(&changes)));
                     }
                     let request_id = call.request_id.clone();
                     let grant = grant.clone();
@@ -606,8 +606,8 @@ impl FilesBackend for Arc<FilesStore> {
             }
             let deadline = Instant::now() + demand.timeout;
             receipt.replicas = self.levels.confirm_write(&done.claim, demand).await;
-            if let Some((watch, changes)) = watched.filter(|_| receipt.replicas.reached)
-                && let Some(report) = watch.confirm(Some(changes), deadline).await?
+            if let Some((watch, edits)) = watched.filter(|_| receipt.replicas.reached)
+                && let Some(report) = watch.confirm(Some(edits), deadline).await?
                 && report.rank() > receipt.replicas.rank()
             {
                 receipt.replicas = report;

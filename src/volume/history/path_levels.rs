@@ -21,7 +21,6 @@ use cellfs_storage::git::objects::{LayeredStore, ObjectStore};
 use super::attribute_files::AttributeFileFinder;
 use super::paths::ViewPathResolver;
 use super::view::View;
-use crate::fs::by_path::{PathChange, PathEdit};
 use crate::{RequestedRefUpdate, Volume, VolumeResult};
 
 const ATTRIBUTE: &str = "level";
@@ -63,6 +62,17 @@ pub struct WriteWithLevel {
     pub level: ConsistencyLevel,
     /// What is at the path now.
     pub content: WrittenContent,
+}
+
+/// What a change by path has done at one path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EditedPath {
+    /// The entry was written, and nothing below it.
+    Written(VolumePath),
+    /// The entry was deleted or moved away, with all below it.
+    Removed(VolumePath),
+    /// The entry was moved or copied here, with all below it.
+    Arrived(VolumePath),
 }
 
 /// Looks up the levels of many paths in one view.
@@ -191,28 +201,22 @@ pub fn list_edited_levels(
     volume: &Volume,
     before: &View,
     after: &View,
-    changes: &[PathChange],
+    edits: &[EditedPath],
 ) -> VolumeResult<Vec<WriteWithLevel>> {
     let mut old_levels = ViewLevels::new(before);
     let mut levels = ViewLevels::new(after);
     let mut paths = ViewPathResolver::new(volume, after);
     let mut writes = Vec::new();
-    for change in changes {
-        match change.edit {
-            PathEdit::Transfer { is_copy: true, .. } => {}
-            PathEdit::Delete { .. } | PathEdit::Transfer { .. } | PathEdit::Rename(_) => {
-                old_levels.add_subtree(&change.path, &mut writes)?;
-            }
-            _ if change.path.is_root() => {}
-            _ => {
-                levels.add_write(change.path.as_bytes(), &mut writes)?;
-                for hard_link in paths.other_names(change.path.as_bytes())? {
+    for edit in edits {
+        match edit {
+            EditedPath::Removed(path) => old_levels.add_subtree(path, &mut writes)?,
+            EditedPath::Arrived(path) => levels.add_subtree(path, &mut writes)?,
+            EditedPath::Written(path) => {
+                levels.add_write(path.as_bytes(), &mut writes)?;
+                for hard_link in paths.other_names(path.as_bytes())? {
                     levels.add_write(&hard_link, &mut writes)?;
                 }
             }
-        }
-        if let Some(to) = change.destination() {
-            levels.add_subtree(to, &mut writes)?;
         }
     }
     Ok(writes)
