@@ -101,8 +101,13 @@ impl SideCandidate {
 
     /// Returns whether `other` knows all that this side has done to the store.
     pub(super) fn is_known_to(&self, other: &Self) -> bool {
-        if let Some(dot) = self.side.known_after {
-            return other.has_seen(dot);
+        // That commit alone is not enough, because the side may have written to the store since.
+        if self
+            .side
+            .known_after
+            .is_some_and(|dot| !other.has_seen(dot))
+        {
+            return false;
         }
         let has_no_news = match (&self.state, &other.state) {
             (Some(own), Some(theirs)) => {

@@ -170,3 +170,27 @@ fn every_write_is_in_the_store_or_in_a_sound_side() {
         run_seed(seed);
     }
 }
+
+#[test]
+fn a_write_after_a_settlement_that_meets_another_stays_a_side() {
+    let cell = StoreTestCell::new(
+        3,
+        &[".gitattributes=v store", "v/current=start", "v/start=start"],
+    );
+    let [a, b, c] = [0, 1, 2].map(|number| &cell.nodes[number]);
+    run_program(a, "a");
+    run_program(b, "b");
+    cell.meet();
+    settle(a, Some(0));
+    settle(b, Some(1));
+    pull(a.volume(), c.volume());
+    run_program(c, "late");
+    pull(b.volume(), a.volume());
+    settle(a, Some(1));
+    change(b, &["unrelated="]);
+
+    cell.meet();
+    let states = read_states(a, false);
+    let has_write = states.iter().flatten().any(|keys| keys.contains("late"));
+    assert!(has_write, "{states:?}");
+}
