@@ -154,7 +154,9 @@ fn a_rescued_cell_names_each_former_rule_with_a_command_that_works() {
     let describe = || list_missing_rules(&rescued).join("\n");
     wait_until(SOON, || !describe().contains("let first join"), describe);
     for line in missing.iter().filter(|line| !line.contains("cellfs serve")) {
-        run_line(&rescued, line.split_once(": cellfs ").expect("a command").1);
+        let command = line.split_once(": cellfs ").expect("a command").1;
+        // On a terminal, the command would ask before it replaces `--keep-all`.
+        run_line(&rescued, &command.replace("retention", "retention --yes"));
     }
     let left = list_missing_rules(&rescued);
     assert!(
