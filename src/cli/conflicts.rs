@@ -1,6 +1,5 @@
 //! The commands `conflicts`, `resolve` and `merges`.
 
-mod hint_place;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -8,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
-use cellfs_base::path::VolumePath;
+use cellfs_base::path::{VolumePath, quote_for_shell};
 use cellfs_base::readable::format_bytes;
 use cellfs_base::text_file;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_services::health::commands::StatusCommand;
 use cellfs_services::history::commands::{
     CheckoutCommand, ConflictsCommand, KeepBothCommand, MergesCommand, RequestedResolution,
     ResolveCommand,
@@ -23,7 +23,6 @@ use cellfs_services::volumes::commands::PathRequest;
 use cellfs_services::volumes::reports::{ConflictReport, VersionReport};
 use clap::Args;
 
-use self::hint_place::HintPlace;
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
 use super::history::{ScratchDirGuard, print_change};
 use super::output::{
@@ -46,9 +45,17 @@ pub(super) struct ConflictsArgs {
     show: OutputArgs,
 }
 
+/// Returns a folder that shows a volume, and a writable one if there is any.
+fn find_folder(client: &mut ControlClient, volume: &str) -> CommandResult<Option<PathBuf>> {
+    let mut mounts = client.call(&StatusCommand)?.mounts;
+    mounts.retain(|mount| mount.volume == volume);
+    let best = mounts.into_iter().min_by_key(|mount| mount.read_only);
+    Ok(best.map(|mount| mount.dir))
+}
+
 /// Returns the command line for each conflict of a git repository, by the position of the conflict.
-fn git_commands(place: &HintPlace, conflicts: &[ConflictReport]) -> Vec<(usize, String)> {
-    let top = place.folder.as_deref().unwrap_or_else(|| Path::new(""));
+fn git_commands(folder: Option<&Path>, conflicts: &[ConflictReport]) -> Vec<(usize, String)> {
+    let top = folder.unwrap_or_else(|| Path::new(""));
     let describe = |(position, conflict): (usize, &ConflictReport)| {
         let repository = conflict.repository.as_ref()?;
         Some((position, repository.command_line(top, &conflict.path)))
@@ -92,12 +99,12 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
             break (some.volume, some.syncthing_total);
         }
     };
-    let place = if all.is_empty() && warnings.is_empty() && set_aside.is_empty() {
-        HintPlace::default()
+    let folder = if all.iter().any(|conflict| conflict.repository.is_some()) {
+        find_folder(&mut client, &volume)?
     } else {
-        HintPlace::find(&mut client, &volume, &args.volume, &args.show.state)?
+        None
     };
-    let commands = git_commands(&place, &all);
+    let commands = git_commands(folder.as_deref(), &all);
     if args.show.json {
         let mut report = serde_json::json!({ "conflicts": all });
         for (position, command) in commands {
@@ -121,16 +128,15 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
 
     // Standard output stays empty without conflicts, because scripts test for that.
     for warning in &warnings {
-        print_note(format!("warning: {}", place.complete(warning)));
+        print_note(format!("warning: {warning}"));
     }
     for dir in &set_aside {
         print_line(format!("set aside: {}", dir.display()))?;
     }
     if !set_aside.is_empty() {
-        print_note(format!(
-            "The voters of an ordered directory never accepted these changes. Copy what you need from there, then run: cellfs space remove DIRECTORY{}",
-            place.node_flag
-        ));
+        print_note(
+            "The voters of an ordered directory never accepted these changes. Copy what you need from there, then run: cellfs space remove DIRECTORY",
+        );
     }
     print_syncthing_copies(&syncthing_copies, syncthing_total)?;
     if all.is_empty() && !(set_aside.is_empty() && syncthing_copies.is_empty()) {
@@ -169,7 +175,7 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
     for (position, command) in &commands {
         print_line(format!("To settle {}: {command}", all[*position].path))?;
     }
-    if !commands.is_empty() && place.folder.is_none() {
+    if !commands.is_empty() && folder.is_none() {
         print_note(format!(
             "The volume {volume} has no folder on this machine. Mount it, and run these git commands at its top"
         ));
@@ -186,14 +192,13 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
     }
     let stores = Vec::from_iter(all.iter().filter(|conflict| conflict.store.is_some()));
     for store in &stores {
-        explain_store(&place, store);
+        explain_store(store);
     }
     if all.len() > commands.len() + mixed.len() + stores.len() {
-        let [take, edit, keep] = ["--take NODE", "--edit", "--keep-both"]
-            .map(|choice| place.resolve_command("PATH", choice));
-        print_note(format!(
-            "To keep one version: {take}. To combine them: {edit}. To keep both: {keep}"
-        ));
+        print_note(
+            "To keep one version: cellfs resolve PATH --take NODE. To combine them: cellfs resolve PATH --edit. \
+             To keep both: cellfs resolve PATH --keep-both",
+        );
     }
     Ok(())
 }
@@ -213,7 +218,7 @@ fn print_syncthing_copies(copies: &BTreeSet<VolumePath>, total: u64) -> CommandR
 }
 
 /// Says what the conflict of a store means, and how to settle it.
-fn explain_store(place: &HintPlace, conflict: &ConflictReport) {
+fn explain_store(conflict: &ConflictReport) {
     let Some(store) = &conflict.store else {
         return;
     };
@@ -224,9 +229,8 @@ fn explain_store(place: &HintPlace, conflict: &ConflictReport) {
     };
     print_note(format!(
         "Several nodes have changed the {} {path}, so programs cannot open it until you choose one state. \
-         To keep the whole state of one node: {}",
-        store.noun(),
-        place.resolve_command(&path, "--take NODE")
+         To keep the whole state of one node: cellfs resolve {path} --take NODE",
+        store.noun()
     ));
     if store.changed {
         print_note(format!(
@@ -265,16 +269,22 @@ pub(super) struct ResolveArgs {
 pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
     let mut client = args.show.connect()?;
     let of = resolve_target(&mut client, &args.path, &args.volume, &args.show.state)?;
-    let place = match &of.volume {
-        Some(name) => HintPlace::find(&mut client, name.as_str(), &args.volume, &args.show.state)?,
-        None => HintPlace::default(),
+    let mut folder = match &of.volume {
+        Some(name) => find_folder(&mut client, name.as_str())?,
+        None => None,
     };
-    let done = send_choice(client, args, of).map_err(|failure| place.complete_failure(failure))?;
+    folder.take_if(|folder| std::env::current_dir().is_ok_and(|here| here == *folder));
+    let locate = |path: &VolumePath| match &folder {
+        Some(folder) => format!("{}/{}", quote_for_shell(folder), path.for_shell()),
+        None => path.for_shell(),
+    };
+
+    let done = send_choice(client, args, of)?;
     args.show.print(&done, |change| {
         print_change(change, "resolved")?;
         let mut kept = change.kept.iter();
         kept.try_for_each(|path| {
-            print_line(format!("the other version is now {}", place.locate(path)))
+            print_line(format!("the other version is now {}", locate(path)))
         })
     })?;
     let Some(store) = done.store else {
@@ -283,7 +293,7 @@ pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
     if store.changed {
         print_note(format!(
             "The store had changed since its sides met. {} shows it as it was before this command",
-            place.locate(&store.previous)
+            locate(&store.previous)
         ));
     }
     if let Some(advice) = store.advice {
@@ -367,12 +377,12 @@ fn edit(
     let marked = |line: &str| line.starts_with(first) || line.starts_with(last);
     if before == after {
         let failure = CommandError::failed("nothing was edited, so nothing was changed");
-        return Err(failure.hint("take a version as it is: cellfs resolve PATH --take main"));
+        return Err(failure.hint("take a version as it is: cellfs resolve FILE --take main"));
     }
 
     let done = if text_file::decode(&after).lines().any(marked) {
         let failure = CommandError::failed("the text still contains conflict markers");
-        Err(failure.hint("remove the markers: cellfs resolve PATH --edit"))
+        Err(failure.hint("remove the markers: cellfs resolve FILE --edit"))
     } else {
         let file = c.result;
         let seen = c.seen;
@@ -400,7 +410,7 @@ fn merge_with_markers(c: &ConflictCheckout) -> CommandResult<Vec<u8>> {
         let text =
             fs::read(file).map_err(|e| CommandError::failed(format!("{}: {e}", file.display())))?;
         if v.kind != "file" || text.contains(&0) {
-            let hint = "take one of the versions as it is: cellfs resolve PATH --take COPY";
+            let hint = "take one of the versions as it is: cellfs resolve FILE --take COPY";
             return Err(CommandError::failed(format!("{} is not a text file", v.path)).hint(hint));
         }
         let label = format!("{}: {}, {}", v.path, author_label(v), format_time(v.time));

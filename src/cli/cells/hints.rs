@@ -43,7 +43,7 @@ const COMMANDS: [&str; 29] = [
 const DECISIVE_FLAGS: [&str; 3] = ["--state", "--cell", "--join"];
 
 /// The commands that take `--volume`, and that messages name with no path or with one from the volume's root.
-const VOLUME_COMMANDS: [&str; 20] = [
+const VOLUME_COMMANDS: [&str; 21] = [
     "conflicts",
     "deleted",
     "info",
@@ -53,6 +53,7 @@ const VOLUME_COMMANDS: [&str; 20] = [
     "object import",
     "object list",
     "object remove",
+    "resolve",
     "sync",
     "undo",
     "volume convert",
@@ -142,7 +143,9 @@ fn find_volume_command(text: &str) -> Option<(&'static str, &str)> {
         .iter()
         .any(|start| rest.starts_with(start));
     let is_in_folder = has_path && !command.starts_with("object") && command != "volume export";
-    let is_decided = is_in_folder || first_line(rest).contains("--volume");
+    // The paths in the list of conflicts start at the volume's root.
+    let is_listed = text.starts_with("resolve PATH");
+    let is_decided = is_in_folder && !is_listed || first_line(rest).contains("--volume");
     (is_whole_word && !is_decided).then_some((command, rest))
 }
 
@@ -217,7 +220,9 @@ mod tests {
             add("see: cellfs log a/b; or `cellfs object add FILE`, or cellfs deleted"),
             "see: cellfs log --volume v a/b; or `cellfs object add --volume v FILE`, or cellfs deleted --volume v"
         );
+        assert_eq!(add("cellfs resolve PATH"), "cellfs resolve --volume v PATH");
         for text in [
+            "cellfs resolve FILE",
             "cellfs log a --volume other",
             "cellfs log /mnt/a",
             "cellfs info PATH",

@@ -174,7 +174,7 @@ impl From<HistoryError> for CommandError {
                     word(path)
                 )),
             HistoryError::IsDirectory(p) | HistoryError::NotDirectory(p) => {
-                f.hint(format!("move the blocking entry: mv {} OTHER", word(p)))
+                f.hint(format!("give the blocking entry /{p} another name"))
             }
             HistoryError::NotFile(p) => f.hint(format!("cellfs log {}", word(p))),
             HistoryError::ReservedName(_) => f.hint("copy the files you need with cp"),

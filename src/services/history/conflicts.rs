@@ -203,7 +203,7 @@ impl HistoryService {
                         return Err(CommandError::failed(format!(
                             "{at} was changed while you edited it"
                         ))
-                        .hint("your text is kept; edit again: cellfs resolve PATH --edit"));
+                        .hint("your text is kept; edit again: cellfs resolve FILE --edit"));
                     }
                     resolve::ConflictChoice::Bytes(
                         stage
