@@ -1,4 +1,4 @@
-//! Times and names that a user types: each has one meaning, and comes back as plain text.
+//! Times and paths that a user types: each has one meaning, and comes back as plain text.
 
 use harness::TestCluster;
 
@@ -71,4 +71,37 @@ fn a_time_of_day_is_a_local_time() {
     );
     harness::shell::sh(node.dir(), &script);
     assert_eq!(node.read("a"), "1\n");
+}
+
+#[needs::fuse]
+#[test]
+fn a_path_with_a_dot_starts_at_the_working_directory_also_if_the_volume_is_named() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    commit_each(&node, &["mkdir sub; echo top >notes; echo below >sub/notes"]);
+    let script = r#"
+        cellfs() { "$PROGRAM" "$@" --state "$STATE" >/dev/null; }
+        cellfs token create plain --path .
+        cellfs token create named --path ./ --volume cell
+        cellfs share . --name link --volume cell
+        cellfs volume purge ./notes --volume cell --yes"#;
+    let mut shell = harness::shell::shell_command(script);
+    shell.current_dir(node.at("sub"));
+    harness::run(shell.env("PROGRAM", harness::program()).env("STATE", node.state()));
+
+    assert_eq!(node.read("notes"), "top\n");
+    assert!(!node.at("sub/notes").exists());
+    let tokens = node.cli(&["token", "list"]);
+    assert_eq!(tokens.matches(" /sub ").count(), 3, "{tokens}");
+}
+
+#[needs::fuse]
+#[test]
+fn an_empty_list_of_conflicts_names_its_volume_if_there_are_others() {
+    let lab = TestCluster::new();
+    let node = lab.first("n1");
+    node.cli(&["volume", "create", "photos"]);
+    let said = harness::cellfs(node.state(), &["conflicts"]).stderr;
+    let said = String::from_utf8_lossy(&said);
+    assert!(said.contains("no conflicts in volume cell"), "{said}");
 }

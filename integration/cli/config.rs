@@ -160,6 +160,16 @@ fn a_restricting_flag_holds_until_it_is_lifted() {
 }
 
 #[test]
+fn the_flag_that_lifts_read_only_also_lifts_its_mount_option() {
+    let home = CliFixture::new();
+    let mnt = home.mnt();
+    home.ok(&["mount", &mnt, "-o", "ro"]);
+    home.ok(&["node", "stop"]);
+    assert_eq!(home.run(&["mount", &mnt, "--read-only=false"]).err, "");
+    assert_eq!(describe(&home, "options"), "default none");
+}
+
+#[test]
 fn no_variable_and_no_key_of_a_file_is_kept() {
     let home = CliFixture::new();
     let mnt = home.mnt();

@@ -474,14 +474,15 @@ impl AdoptingFolder {
             parts.extend((count > 0).then(|| format!("{count} {what}")));
         }
         print_note(parts.join("; ") + ".");
+        let dir = quoted(&self.dir);
         if tally.conflicts > 0 {
             print_note(format!(
-                "{} from the cell's, and both versions are kept. See: cellfs conflicts",
+                "{} from the cell's, and both versions are kept. See: cellfs conflicts {dir}",
                 format_count(tally.conflicts, "file differs", "files differ")
             ));
         }
         print_list(
-            "These repositories keep the cell's checkout, and have gained your work as refs. See: cellfs conflicts",
+            &format!("These repositories keep the cell's checkout, and have gained your work as refs. See: cellfs conflicts {dir}"),
             &tally.repositories,
         );
         print_list(

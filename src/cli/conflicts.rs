@@ -99,7 +99,8 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
             break (some.volume, some.syncthing_total);
         }
     };
-    let folder = if all.iter().any(|conflict| conflict.repository.is_some()) {
+    let needs_folder = |conflict: &ConflictReport| conflict.repository.is_some() || conflict.path.is_root();
+    let folder = if all.iter().any(needs_folder) {
         find_folder(&mut client, &volume)?
     } else {
         None
@@ -143,6 +144,12 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
         return Ok(());
     }
 
+    let is_one_of_several = what.volume.is_none() && client.call(&StatusCommand)?.volumes.len() > 1;
+    let when_empty = if is_one_of_several {
+        format!("There are no conflicts in volume {volume}. To see those of another one, add --volume NAME")
+    } else {
+        "There are no conflicts.".to_owned()
+    };
     let mut rows = Vec::new();
     for conflict in &all {
         rows.push(match &conflict.main {
@@ -171,7 +178,7 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
                 _ => format_bytes(version.size),
             })
         })
-        .print_or("There are no conflicts.")?;
+        .print_or(&when_empty)?;
     for (position, command) in &commands {
         print_line(format!("To settle {}: {command}", all[*position].path))?;
     }
@@ -192,7 +199,7 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
     }
     let stores = Vec::from_iter(all.iter().filter(|conflict| conflict.store.is_some()));
     for store in &stores {
-        explain_store(store);
+        explain_store(store, folder.as_deref());
     }
     if all.len() > commands.len() + mixed.len() + stores.len() {
         print_note(
@@ -218,12 +225,12 @@ fn print_syncthing_copies(copies: &BTreeSet<VolumePath>, total: u64) -> CommandR
 }
 
 /// Says what the conflict of a store means, and how to settle it.
-fn explain_store(conflict: &ConflictReport) {
+fn explain_store(conflict: &ConflictReport, folder: Option<&Path>) {
     let Some(store) = &conflict.store else {
         return;
     };
     let path = if conflict.path.is_root() {
-        ".".to_owned()
+        folder.map_or_else(|| ".".to_owned(), quote_for_shell)
     } else {
         conflict.path.for_shell()
     };

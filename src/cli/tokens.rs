@@ -128,7 +128,7 @@ fn create(args: &NewTokenArgs) -> CommandResult<()> {
     let mut command = args.to_command()?;
     let mut client = args.show.connect()?;
     if !command.all_volumes
-        && !command.path.is_root()
+        && args.path != "/"
         && let Some(found) = resolve_in_folder(&mut client, Path::new(&args.path), &args.volume)?
     {
         print_note(format!("the token is for /{} in the volume", found.path));

@@ -1,7 +1,7 @@
 //! Finds the volume of a command, and the path from that volume's root for a path on the command line.
 
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
@@ -185,13 +185,31 @@ pub(super) fn resolve_path(
     Ok(request)
 }
 
+/// Returns whether a path is spelled from the working directory, as `.` and `./notes` are, and that lies in a folder of
+/// the named volume. Such a path never starts at the volume's root.
+fn starts_here(
+    client: &mut ControlClient,
+    path: &Path,
+    named: Option<&VolumeName>,
+) -> CommandResult<bool> {
+    let first = path.components().next();
+    if !matches!(first, Some(Component::CurDir | Component::ParentDir)) {
+        return Ok(false);
+    }
+    let status = client.call(&StatusCommand)?;
+    let here = WorkingPlace::find(&status.state, &status.mounts)?.volume;
+    Ok(here.is_some_and(|here| named.is_none_or(|named| *named == here)))
+}
+
 /// Like [`resolve_path`], but gives a relative path outside every mounted folder no volume.
 fn locate_path(
     client: &mut ControlClient,
     path: &Path,
     volume: &VolumeArgs,
 ) -> CommandResult<PathRequest> {
-    if let Some(named) = volume.name()?.filter(|_| path.is_relative()) {
+    if let Some(named) = volume.name()?.filter(|_| path.is_relative())
+        && !starts_here(client, path, Some(&named))?
+    {
         hints::set_volume(Some(&named));
         return Ok(PathRequest {
             volume: Some(named),
@@ -222,6 +240,14 @@ pub(super) fn resolve_in_folder(
     path: &Path,
     volume: &VolumeArgs,
 ) -> CommandResult<Option<PathRequest>> {
+    if starts_here(client, path, volume.name()?.as_ref())? {
+        let found = locate_path(client, path, volume)?;
+        if found.volume.is_none() {
+            let what = format!("{} is in no mounted folder", quoted(&lexical(path)));
+            return Err(CommandError::failed(what));
+        }
+        return Ok(Some(found));
+    }
     let mounts = client.call(&StatusCommand)?.mounts;
     if path.is_absolute() {
         refuse_other_node(path, &mounts)?;

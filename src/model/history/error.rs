@@ -162,7 +162,7 @@ impl From<HistoryError> for CommandError {
             HistoryError::Ambiguous { .. } => {
                 f.hint("give more of the commit's id: cellfs log --json")
             }
-            HistoryError::Future(_) => f.hint("times are UTC; use main for the current state"),
+            HistoryError::Future(_) => f.hint("use main for the current state"),
             HistoryError::NoConflict(_) => f.hint("cellfs conflicts"),
             HistoryError::UnsettledStore(store) => f.hint(format!("cellfs resolve {} --take NODE", word(store))),
             HistoryError::IsCopy { copy, of } => {
