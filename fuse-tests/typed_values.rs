@@ -78,7 +78,10 @@ fn a_time_of_day_is_a_local_time() {
 fn a_path_with_a_dot_starts_at_the_working_directory_also_if_the_volume_is_named() {
     let lab = TestCluster::new();
     let node = lab.first("n1");
-    commit_each(&node, &["mkdir sub; echo top >notes; echo below >sub/notes"]);
+    commit_each(
+        &node,
+        &["mkdir sub; echo top >notes; echo below >sub/notes"],
+    );
     let script = r#"
         cellfs() { "$PROGRAM" "$@" --state "$STATE" >/dev/null; }
         cellfs token create plain --path .
@@ -87,7 +90,11 @@ fn a_path_with_a_dot_starts_at_the_working_directory_also_if_the_volume_is_named
         cellfs volume purge ./notes --volume cell --yes"#;
     let mut shell = harness::shell::shell_command(script);
     shell.current_dir(node.at("sub"));
-    harness::run(shell.env("PROGRAM", harness::program()).env("STATE", node.state()));
+    harness::run(
+        shell
+            .env("PROGRAM", harness::program())
+            .env("STATE", node.state()),
+    );
 
     assert_eq!(node.read("notes"), "top\n");
     assert!(!node.at("sub/notes").exists());

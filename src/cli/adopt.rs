@@ -482,7 +482,9 @@ impl AdoptingFolder {
             ));
         }
         print_list(
-            &format!("These repositories keep the cell's checkout, and have gained your work as refs. See: cellfs conflicts {dir}"),
+            &format!(
+                "These repositories keep the cell's checkout, and have gained your work as refs. See: cellfs conflicts {dir}"
+            ),
             &tally.repositories,
         );
         print_list(

@@ -1,6 +1,5 @@
 //! The commands `conflicts`, `resolve` and `merges`.
 
-
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -99,7 +98,8 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
             break (some.volume, some.syncthing_total);
         }
     };
-    let needs_folder = |conflict: &ConflictReport| conflict.repository.is_some() || conflict.path.is_root();
+    let needs_folder =
+        |conflict: &ConflictReport| conflict.repository.is_some() || conflict.path.is_root();
     let folder = if all.iter().any(needs_folder) {
         find_folder(&mut client, &volume)?
     } else {
@@ -146,7 +146,9 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
 
     let is_one_of_several = what.volume.is_none() && client.call(&StatusCommand)?.volumes.len() > 1;
     let when_empty = if is_one_of_several {
-        format!("There are no conflicts in volume {volume}. To see those of another one, add --volume NAME")
+        format!(
+            "There are no conflicts in volume {volume}. To see those of another one, add --volume NAME"
+        )
     } else {
         "There are no conflicts.".to_owned()
     };
@@ -290,9 +292,7 @@ pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
     args.show.print(&done, |change| {
         print_change(change, "resolved")?;
         let mut kept = change.kept.iter();
-        kept.try_for_each(|path| {
-            print_line(format!("the other version is now {}", locate(path)))
-        })
+        kept.try_for_each(|path| print_line(format!("the other version is now {}", locate(path))))
     })?;
     let Some(store) = done.store else {
         return Ok(());

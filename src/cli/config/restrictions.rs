@@ -178,7 +178,8 @@ impl KeptRestrictions {
         let of_start = list_folder_restrictions(lists);
         for (word, lifting) in FOLDER_RESTRICTIONS {
             // A start that repeats a read-only one has turned `--read-only` into `-o ro`.
-            let is_typed = split_options(typed.mount).any(|typed| typed == word || typed == lifting)
+            let is_typed = split_options(typed.mount)
+                .any(|typed| typed == word || typed == lifting)
                 || word == "ro" && SettingKey::find_storable("read-only")?.is_typed(typed.matches);
             let is_own = folder.options.split(',').any(|own| own == word);
             if of_start.contains(&word) && is_own && !is_typed {
