@@ -72,7 +72,7 @@ fn a_checkout_follows_the_cell_and_rewrites_only_what_has_changed() {
     );
     assert!(!top.join("gone").exists());
 
-    writer.cli(&["volume", "purge", "dir/large", "--yes"]);
+    writer.cli(&["volume", "purge", "dir/large", "--yes", "--volume=cell"]);
     wait_until(
         SOON,
         || !top.join("dir/large").exists(),

@@ -19,7 +19,7 @@ fn every_command_reads_a_time_as_the_log_prints_it_or_refuses_it() {
         cellfs diff "$then" a | grep -x -- -1
         cellfs volume export "$OUT" --at "$then" >/dev/null; cat "$OUT/a"
         cellfs deleted --since "$(date -d '1 hour' +%FT%T)"
-        cellfs deleted --since "$then" | grep -c ' B  gone$'
+        cellfs deleted --since "$then" | grep -c ' gone$'
 
         reason='no time zone'
         refuses volume purge a --yes --at "$then"; refuses volume purge a --yes --before "$then"

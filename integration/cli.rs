@@ -207,7 +207,8 @@ fn members_log_and_conflicts_print_text_and_json() {
     home.ok(&["node", "forget", "def456"]);
     let path = format!("{}/src/../a b", home.mnt());
     let log = home.json(&["log", &path, "-n", "7", "--json"]);
-    assert_eq!(log["log"][0]["summary"], "cell a b 7");
+    // The command asks for one entry more, which shows whether the list is complete.
+    assert_eq!(log["log"][0]["summary"], "cell a b 8");
     assert!(home.ok(&["log"]).contains("2026-11-21 07:55:03Z"));
     let outside = home.run(&["log", "/nowhere/x"]);
     assert_eq!(outside.code, 1);

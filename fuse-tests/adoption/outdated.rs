@@ -444,7 +444,7 @@ fn after_random_changes_exactly_the_outdated_originals_are_skipped() {
     let mut model = FolderModel::default();
     for _ in 0..50 {
         sh(node.dir(), &model.take_step(&mut rng));
-        node.cli(&["sync"]);
+        node.wait_committed();
     }
 
     let report = adopt(&node);

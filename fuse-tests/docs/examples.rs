@@ -478,7 +478,7 @@ fn observing_examples_run() {
         ),
         (
             "operators/monitoring.md",
-            &[r#""reasons":["#, "cellfs_disk_free_bytes "],
+            &[r#"{"status":"green"}"#, "cellfs_disk_free_bytes "],
         ),
         (
             "operators/mirrors.md",

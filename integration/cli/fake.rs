@@ -48,6 +48,7 @@ use cellfs_services::retention::commands::GcCommand;
 use cellfs_services::retention::reports::{RepoSizeReport, VolumeGcReport};
 use cellfs_services::tokens::commands::{ListTokensCommand, TokenResponse, UrlCommand};
 use cellfs_services::volumes::commands::{DefaultBranchCommand, IgnoreCommand, ListVolumesCommand};
+use cellfs_services::volumes::lost::ListLossesCommand;
 use cellfs_services::volumes::reports::{
     ConflictReport, IgnoreReport, MountStatus, VersionReport, VolumeSummary,
 };
@@ -414,6 +415,7 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
         })
     });
     table.add_blocking(node, |_, _: TrafficCommand| Ok(TrafficReport::default()));
+    table.add_blocking(node, |_, ListLossesCommand| Ok(Vec::new()));
     table.add_blocking(node, |_, ScrubCommand| {
         Ok(vec![VolumeScrubReport {
             damaged_packs: 0,

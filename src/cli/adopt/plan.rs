@@ -383,15 +383,9 @@ fn is_adopted(
     stat: &OriginalStat,
     ledger: &mut AdoptionLedger,
 ) -> io::Result<bool> {
-    if ledger.earlier.has(path, AdoptionFact::Unchanged(stat)) {
-        return Ok(true);
-    }
-    if !ledger.earlier.has(path, AdoptionFact::File) {
-        return Ok(false);
-    }
-    let content = AdoptionFact::Content(EntryDigest::read(dir, name, stat)?);
-    let is_known = ledger.earlier.has(path, content);
-    if is_known {
+    let read = || EntryDigest::read(dir, name, stat);
+    let is_known = ledger.earlier.has_file(path, stat, read)?;
+    if is_known && !ledger.earlier.has(path, AdoptionFact::Unchanged(stat)) {
         ledger.note(path, AdoptionFact::Unchanged(stat));
     }
     Ok(is_known)

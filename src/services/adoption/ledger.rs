@@ -89,6 +89,21 @@ impl AdoptedFacts {
     pub fn has(&self, path: &VolumePath, fact: AdoptionFact<'_>) -> bool {
         self.0.contains(&fact.fingerprint(path))
     }
+
+    /// Returns whether a file with this path and content was taken in. Calls `read` only if the status has changed, as
+    /// it does when the originals are touched or restored from a backup.
+    ///
+    /// # Errors
+    /// Fails if `read` does.
+    pub fn has_file(
+        &self,
+        path: &VolumePath,
+        stat: &OriginalStat,
+        read: impl FnOnce() -> io::Result<EntryDigest>,
+    ) -> io::Result<bool> {
+        Ok(self.has(path, AdoptionFact::Unchanged(stat))
+            || self.has(path, AdoptionFact::File) && self.has(path, AdoptionFact::Content(read()?)))
+    }
 }
 
 /// Extends a ledger, and keeps other adoptions out meanwhile.

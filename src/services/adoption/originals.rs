@@ -289,7 +289,8 @@ fn find_below(
             return Some(path);
         };
         if stat.kind() != FileType::Directory {
-            return (!facts.has(&path, AdoptionFact::Unchanged(&stat))).then_some(path);
+            let is_known = facts.has_file(&path, &stat, || EntryDigest::read(dir, name, &stat));
+            return (!is_known.unwrap_or(false)).then_some(path);
         }
         if stat.is_mount_point() || !facts.has(&path, AdoptionFact::Directory) {
             return Some(path);

@@ -71,6 +71,24 @@ fn group_by_file(folder: &VolumeFs) -> BTreeSet<Vec<String>> {
     groups.into_values().collect()
 }
 
+fn list_deleted(volume: &Volume) -> Vec<String> {
+    let query = DeletionQuery {
+        below: VolumePath::default(),
+        since_ms: 0,
+        limit: 100,
+    };
+    let history = VolumeHistory::new(volume.repo().clone());
+    let list = history.deleted_files(&history_tip(&volume.view()), &query);
+    let mut paths = Vec::from_iter(
+        list.unwrap()
+            .files
+            .iter()
+            .map(|file| format!("/{}", file.path)),
+    );
+    paths.sort();
+    paths
+}
+
 fn remove_and_restore(seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let volume = volume(dir.path(), 1);
@@ -98,20 +116,7 @@ fn remove_and_restore(seed: u64) {
     volume.flush_all().unwrap();
 
     let history = VolumeHistory::new(volume.repo().clone());
-    let list_deleted = || {
-        let query = DeletionQuery {
-            below: VolumePath::default(),
-            since_ms: 0,
-            limit: 100,
-        };
-        let list = history
-            .deleted_files(&history_tip(&volume.view()), &query)
-            .unwrap();
-        let mut paths = Vec::from_iter(list.files.iter().map(|file| format!("/{}", file.path)));
-        paths.sort();
-        paths
-    };
-    assert_eq!(list_deleted(), expected, "seed {seed}");
+    assert_eq!(list_deleted(&volume), expected, "seed {seed}");
 
     let top = VolumePath::new(b"top").unwrap();
     let last = history
@@ -121,7 +126,7 @@ fn remove_and_restore(seed: u64) {
     restore(&volume, "top", &last.revision).unwrap();
     assert_eq!(tree_contents(&folder), before, "seed {seed}");
     assert_eq!(group_by_file(&folder), groups, "seed {seed}");
-    assert_eq!(list_deleted(), Vec::<String>::new(), "seed {seed}");
+    assert_eq!(list_deleted(&volume), Vec::<String>::new(), "seed {seed}");
     volume.stop().unwrap();
 }
 
@@ -150,4 +155,18 @@ fn a_restored_name_never_changes_the_other_names_of_its_file() {
         assert_eq!([get(&folder, gone), get(&folder, kept)], ["old", "new"]);
         assert_eq!(tree_contents(&folder).len(), 2);
     }
+}
+
+#[test]
+fn a_link_and_an_unlink_in_one_commit_are_a_move() {
+    let dir = tempfile::tempdir().unwrap();
+    let volume = volume(dir.path(), 1);
+    let folder = fs(&volume);
+    put(&folder, "old", "text");
+    volume.flush_all().unwrap();
+    volume.pause_commits();
+    folder.link(walk(&folder, "old"), ROOT_INO, b"new").unwrap();
+    folder.unlink(ROOT_INO, b"old").unwrap();
+    volume.flush_all().unwrap();
+    assert!(list_deleted(&volume).is_empty());
 }
