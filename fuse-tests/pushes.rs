@@ -135,7 +135,10 @@ fn volumes_that_the_first_release_broke_recover() {
         setup
     };
     let one = unpack("s1").start();
-    let two = unpack("s2").join(&one.invite(1)).args(["--bring-files"]).start();
+    let two = unpack("s2")
+        .join(&one.invite(1))
+        .args(["--bring-files"])
+        .start();
     // The start waits only for the node's own volume.
     let has_all = || two.status().volumes.iter().all(|volume| !volume.incomplete);
     wait_until(Duration::from_secs(90), has_all, || two.log());

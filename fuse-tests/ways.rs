@@ -212,6 +212,7 @@ fn every_way_keeps_a_write_that_misses_its_level_and_answers_as_stated() {
     for way in Way::ALL {
         let stated = match way {
             Way::Folder | Way::Sftp => MissedLevel::FailsSync,
+            Way::Http | Way::Page => MissedLevel::TimesOut,
             Way::Push => MissedLevel::Warns,
             _ => MissedLevel::GoesUnnoticed,
         };

@@ -57,6 +57,7 @@ impl Way {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MissedLevel {
     FailsSync,
+    TimesOut,
     Warns,
     GoesUnnoticed,
 }
@@ -145,9 +146,15 @@ impl<'a> WayClients<'a> {
                     wait_until(SOON, pulled, || self.node.cli(&["status"]));
                 }
             }
-            Way::Http => self.make_by_http(dir, case),
+            Way::Http => {
+                let reply = self.make_by_http(dir, case);
+                assert!(reply.status < 300, "{}", reply.text());
+            }
             Way::Sftp => self.make_by_sftp(dir, case),
-            Way::Page => self.make_on_page(dir, case),
+            Way::Page => {
+                let reply = self.make_on_page(dir, case);
+                assert_eq!(reply.status, 200, "{}", reply.text());
+            }
             Way::Restore => {
                 let path = self.node.at(dir).join(case.written().unwrap().0);
                 let path = path.to_str().unwrap();
@@ -188,13 +195,23 @@ impl<'a> WayClients<'a> {
                     return MissedLevel::Warns;
                 }
             }
+            Way::Http | Way::Page => {
+                let reply = if way == Way::Http {
+                    self.make_by_http(dir, case)
+                } else {
+                    self.make_on_page(dir, case)
+                };
+                if reply.status == 504 {
+                    return MissedLevel::TimesOut;
+                }
+            }
             _ => self.make(way, dir, case),
         }
         MissedLevel::GoesUnnoticed
     }
 
-    fn make_by_http(&self, dir: &str, case: Case) {
-        let reply = match case.change {
+    fn make_by_http(&self, dir: &str, case: Case) -> CurlReply {
+        match case.change {
             Change::Save => unreachable!("a save has several steps"),
             Change::Create | Change::CreateDraft | Change::Edit => {
                 let (path, text) = case.written().unwrap();
@@ -205,8 +222,7 @@ impl<'a> WayClients<'a> {
                 let request = format!("POST {dir}/{from}?rename-to={dir}/{to}");
                 self.http.call(&request)
             }
-        };
-        assert!(reply.status < 300, "{}", reply.text());
+        }
     }
 
     fn make_by_sftp(&self, dir: &str, case: Case) {
@@ -237,7 +253,7 @@ impl<'a> WayClients<'a> {
         self.http.send(&request, &headers, body)
     }
 
-    fn make_on_page(&self, dir: &str, case: Case) {
+    fn make_on_page(&self, dir: &str, case: Case) -> CurlReply {
         let tag_of = |path: &str| {
             let reply = self.ask_page("GET", &format!("tag?path={dir}&name={path}"), None);
             String::from_iter(reply.body.iter().map(|byte| format!("%{byte:02x}")))
@@ -262,8 +278,7 @@ impl<'a> WayClients<'a> {
                 (target, None)
             }
         };
-        let reply = self.ask_page("POST", &target, file.as_deref());
-        assert_eq!(reply.status, 200, "{}", reply.text());
+        self.ask_page("POST", &target, file.as_deref())
     }
 
     /// Tries to store a file that does not fit. The way must name the quota, and store nothing.
