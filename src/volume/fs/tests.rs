@@ -49,6 +49,7 @@ mod present;
 mod previews;
 mod racing;
 mod random_ops;
+mod random_trees;
 mod removed_trees;
 mod restarts;
 mod saves;

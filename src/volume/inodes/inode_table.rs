@@ -118,6 +118,9 @@ pub struct InodeTable {
     pub(crate) unreconciled_since: Option<View>,
     /// Names that changed remotely during a local write and still need reconciling.
     pub stale: HashSet<(InodeNumber, EntryName)>,
+    /// The directories whose entries must all be compared with the view, because they now stand for other directories
+    /// of the view, or because another inode has got their changes meanwhile.
+    pub(crate) outdated_dirs: Vec<InodeNumber>,
     /// Counters of the current run's branch.
     pub counters: BranchCounters,
     pub(crate) earlier_commits: super::own_commits::EarlierCommits,
@@ -169,6 +172,7 @@ impl InodeTable {
             waiting: WaitingFiles::default(),
             unreconciled_since: None,
             stale: HashSet::new(),
+            outdated_dirs: Vec::new(),
             counters,
             earlier_commits: Default::default(),
             last_committed: None,

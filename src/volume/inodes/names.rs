@@ -359,8 +359,11 @@ impl InodeTable {
         let apart = s.role != EntryRole::Main && (i.writers > 0 || i.shown.role == EntryRole::Main);
         let free = i.place.is_none() && !i.removed && i.kind == s.kind.posix_kind() && !apart;
         let clean = !self.is_dirty(ino) && !i.is_new && !self.uncommitted.is_committing(ino);
-        free && (s.kind == FileKind::Dir
-            || (clean && i.shown.blob == s.blob && self.has_preview_of(i, s)))
+        if s.kind == FileKind::Dir {
+            // The inode and the kernel have the entries of the directories that it has stood for.
+            return free && i.shown.dirs == s.dirs;
+        }
+        free && clean && i.shown.blob == s.blob && self.has_preview_of(i, s)
     }
 
     /// Returns the content of a view entry. A merge result that exists only in the stage is kept in
@@ -444,10 +447,10 @@ impl InodeTable {
         };
         if let Some(s) = now.take_if(|s| self.still_shows(ino, s)) {
             self.follow_change_time(cx, ino, &s)?;
+            if s.kind == FileKind::Dir {
+                self.follow_directory(ino, &s);
+            }
             if let Some(i) = self.inodes.get_mut(&ino) {
-                for d in &s.dirs {
-                    self.by_id.insert(*d, ino);
-                }
                 i.set_primary_name(dir, name);
                 let was = i.id();
                 i.update_from_view(s);
@@ -456,7 +459,9 @@ impl InodeTable {
                 let is = i.id();
                 if was != is && self.by_id.get(&was) == Some(&ino) {
                     self.by_id.remove(&was);
-                    self.by_id.insert(is, ino);
+                    if i.kind != FileKind::Dir {
+                        self.by_id.insert(is, ino);
+                    }
                 }
             }
             out.push(CacheInvalidation::Attr { ino });
@@ -477,6 +482,21 @@ impl InodeTable {
         let next = self.inodes.get(&ino).and_then(|i| i.place.clone());
         self.drop_if_idle(ino);
         Ok(next)
+    }
+
+    /// Lets a directory that keeps its name get the changes of `entry` from now on, and notes if it has missed any.
+    fn follow_directory(&mut self, ino: InodeNumber, entry: &VisibleEntry) {
+        let follower = self.by_id.get(&entry.id()).copied();
+        let has_ids = |inode: &VolumeInode| inode.shown.dirs == entry.dirs;
+        if follower == Some(ino) && self.inodes.get(&ino).is_some_and(has_ids) {
+            return;
+        }
+        // Below a directory that has lost its name, there may be a second inode for a directory that the folder shows.
+        let is_shown = |ino| self.with_ancestors(ino).any(|top| top.ino == ROOT_INO);
+        if is_shown(ino) || !follower.is_some_and(is_shown) {
+            self.by_id.extend(entry.dirs.iter().map(|id| (*id, ino)));
+            self.outdated_dirs.push(ino);
+        }
     }
 
     /// Returns whether an inode can keep its name when the view has `s` there.

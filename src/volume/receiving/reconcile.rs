@@ -3,7 +3,7 @@
 //! Invariant: a name that cannot follow the view yet is in [`InodeTable::stale`], and is examined
 //! again after the next commit or merge. Threads: the volume's, under the table's lock.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -99,10 +99,59 @@ impl Volume {
                 table.load_root(self.cx())?;
             } else if let Some((p, n)) = table.inodes.get(&dir).and_then(|i| i.place.clone()) {
                 table.reconcile(self.cx(), p, &n, stale)?;
+            } else {
+                self.detach_if_regrouped(table, dir)?;
             }
             stale.push(CacheInvalidation::Content { ino: dir });
         }
+        while let Some(dir) = table.outdated_dirs.pop() {
+            self.reconcile_directory(table, dir, stale)
+                .inspect_err(|_| table.outdated_dirs.push(dir))?;
+        }
         refresh::follow_moves(self, table, refreshed)
+    }
+
+    /// Keeps a directory that has no name from getting one again, if it has been united with another directory or
+    /// parted from one. The inode would have missed the changes that are listed under the other one's id.
+    fn detach_if_regrouped(&self, table: &mut InodeTable, dir: InodeNumber) -> VolumeResult<()> {
+        let Some(inode) = table.inodes.get(&dir) else {
+            return Ok(());
+        };
+        let id = inode.id();
+        let now = visible::unified_dir_ids(self.source(&table.view), &table.view.state, id)?;
+        if now != inode.shown.dirs && table.by_id.get(&id) == Some(&dir) {
+            table.by_id.remove(&id);
+        }
+        Ok(())
+    }
+
+    /// Compares every name that a directory has in the table or in the view.
+    fn reconcile_directory(
+        self: &Arc<Self>,
+        table: &mut InodeTable,
+        dir: InodeNumber,
+        stale: &mut Vec<CacheInvalidation>,
+    ) -> VolumeResult<()> {
+        let Some(inode) = table.inodes.get(&dir) else {
+            return Ok(());
+        };
+        let entries = visible::list(
+            self.source(&table.view),
+            &table.view.state,
+            &inode.shown.dirs,
+        )?;
+        let mut names = BTreeMap::from_iter(inode.children.keys().map(|name| (name.clone(), None)));
+        names.extend(
+            entries
+                .iter()
+                .map(|entry| (entry.name.clone(), Some(entry))),
+        );
+        for (name, now) in names {
+            let change = self.reconcile_name(table, dir, &name, now, stale)?;
+            stale.extend(change.map(CacheInvalidation::changed));
+        }
+        stale.push(CacheInvalidation::Content { ino: dir });
+        Ok(())
     }
 
     /// Brings the names that could not follow the view earlier up to date.
