@@ -18,8 +18,7 @@ fn paste(dir: &Path, line: &str) -> String {
 
 /// Returns the first `cellfs resolve` in a text, with a node's name in place of the placeholder.
 fn find_resolve(text: &str, node: &RunningNode) -> String {
-    let word = text.find(" resolve ").expect(text);
-    let start = text[..word].rfind("cellfs ").expect(text);
+    let start = text.find("cellfs resolve").expect(text);
     let line = text[start..].lines().next().expect("a line");
     line.replace("NODE", node.name())
 }

@@ -22,7 +22,13 @@ use super::volume_paths::select_volume;
 pub(super) struct StateArgs {
     /// State directory of the node [default: /var/lib/cellfs for root, else
     /// ~/.local/state/cellfs]
-    #[arg(long, value_name = "DIR", env = "CELLFS_STATE")]
+    // A printed command has the flag, and may be pasted after a shell function that adds it too.
+    #[arg(
+        long,
+        value_name = "DIR",
+        env = "CELLFS_STATE",
+        overrides_with = "state"
+    )]
     pub(super) state: Option<PathBuf>,
     /// Cell on this machine, by its name [default: that of the folder, else the default cell]
     #[arg(long, value_name = "NAME", value_parser = cells::parse_name)]

@@ -183,12 +183,38 @@ fn add_flag(text: &str, flag: &str) -> String {
         let is_decided = DECISIVE_FLAGS.iter().any(|flag| line.contains(flag));
         let needs_flag = is_command && precedes_command(&result) && !is_decided;
         result += PROGRAM;
-        if needs_flag {
-            result += &format!("{flag} ");
+        if !needs_flag {
+            result += piece;
+        } else if flag.starts_with("--cell") {
+            result += &format!("{flag} {piece}");
+        } else {
+            // A long path would hide which command it is.
+            let (command, rest) = piece.split_at(measure_command(piece));
+            result += &format!("{command} {flag}{rest}");
         }
-        result += piece;
     }
     result
+}
+
+/// Returns the length of the words at the start of a text that name a command.
+fn measure_command(text: &str) -> usize {
+    let program = crate::cli::build_program();
+    let mut command = &program;
+    let mut len = 0;
+    for word in text.split(' ') {
+        let name = word.split(['`', ';', ',', '.', ')', '\n']).next();
+        let Some((name, inner)) =
+            name.and_then(|name| Some((name, command.find_subcommand(name)?)))
+        else {
+            break;
+        };
+        len += usize::from(len > 0) + name.len();
+        command = inner;
+        if name != word {
+            break;
+        }
+    }
+    len
 }
 
 #[cfg(test)]
@@ -200,6 +226,10 @@ mod tests {
         let both = "run `cellfs node stop`, then: cellfs status";
         let addressed = "run `cellfs --cell trip node stop`, then: cellfs --cell trip status";
         assert_eq!(add_flag(both, "--cell trip"), addressed);
+        assert_eq!(
+            add_flag(&format!("{both}. Or: cellfs resolve db"), "--state /s"),
+            "run `cellfs node stop --state /s`, then: cellfs status --state /s. Or: cellfs resolve --state /s db"
+        );
         for text in [
             addressed,
             "cellfs mount DIR --join TICKET",
