@@ -287,6 +287,9 @@ impl NodeInner {
                 }
             }
         }
+        for volume in self.cell.volumes.all() {
+            volume.end_take_over();
+        }
         // The kernel has resent the requests pending on the remaining descriptors.
         drop(devices);
     }

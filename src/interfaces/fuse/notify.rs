@@ -32,8 +32,8 @@ struct PendingInvalidations {
     stale: BTreeSet<CacheInvalidation>,
     /// For watchers, in order; passed on once the kernel has forgotten the old state.
     changes: Vec<NameChange>,
-    /// A batch is being sent.
-    busy: bool,
+    /// The batch that is being sent.
+    sending: Option<Vec<CacheInvalidation>>,
     ended: bool,
 }
 
@@ -101,12 +101,12 @@ impl InvalidationQueue {
     /// Waits for the next batch. Returns `None` at shutdown.
     fn next(&self) -> Option<(BTreeSet<CacheInvalidation>, Vec<NameChange>)> {
         let mut w = lock(&self.waiting);
-        w.busy = false;
+        w.sending = None;
         self.more.notify_all();
         while w.stale.is_empty() && w.changes.is_empty() && !w.ended {
             w = self.more.wait(w).unwrap_or_else(PoisonError::into_inner);
         }
-        w.busy = true;
+        w.sending = Some(Vec::from_iter(w.stale.iter().cloned()));
         (!w.ended).then(|| (std::mem::take(&mut w.stale), std::mem::take(&mut w.changes)))
     }
 }
@@ -196,6 +196,16 @@ impl CacheInvalidator for KernelInvalidator {
         self.queue.more.notify_all();
     }
 
+    fn list_unsent(&self) -> Vec<CacheInvalidation> {
+        let w = lock(&self.queue.waiting);
+        w.sending
+            .iter()
+            .flatten()
+            .chain(&w.stale)
+            .cloned()
+            .collect()
+    }
+
     fn release_inodes(&self, inodes: &[InodeNumber]) {
         for some in inodes.chunks(PRUNED_INODES_MAX) {
             // A kernel before 6.18 lacks the notice, and keeps the inodes until memory runs short.
@@ -207,7 +217,8 @@ impl CacheInvalidator for KernelInvalidator {
 
     fn wait_until_applied(&self) -> bool {
         let w = lock(&self.queue.waiting);
-        let waits = |w: &mut PendingInvalidations| !w.ended && (w.busy || !w.stale.is_empty());
+        let waits =
+            |w: &mut PendingInvalidations| !w.ended && (w.sending.is_some() || !w.stale.is_empty());
         let waited = self.queue.more.wait_timeout_while(w, APPLY_TIMEOUT, waits);
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }

@@ -20,6 +20,7 @@ use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 use cellfs_storage::git::repo::BareRepo;
 use lru::LruCache;
+use serde::{Deserialize, Serialize};
 
 use super::forgotten::{ForgottenInode, ForgottenInodes};
 use super::growth_checks::GrowthChecks;
@@ -46,7 +47,7 @@ pub struct LookupContext<'a> {
 }
 
 /// A kernel cache entry that must be invalidated.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CacheInvalidation {
     /// A directory entry.
     Entry {
@@ -75,6 +76,7 @@ pub enum CacheInvalidation {
         from: u64,
     },
     /// Nothing to invalidate, but programs that watch the name must get an event.
+    #[serde(skip)]
     Changed(Box<NameChange>),
 }
 

@@ -1,5 +1,6 @@
 //! The mounts of a volume: what their kernels must forget, and which closes they have yet to report.
 //!
+//! Invariant: a restart in place loses no invalidation, because the kernel would keep the outdated entry for ever.
 //! Threads: any, without the lock of the inode table.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,11 @@ const CLOSES_TIMEOUT: Duration = Duration::from_secs(1);
 pub trait CacheInvalidator: Send + Sync {
     /// Asks the kernel to drop the given cache entries.
     fn invalidate(&self, stale: &[CacheInvalidation]);
+
+    /// Lists the invalidations that the kernel may not have processed yet.
+    fn list_unsent(&self) -> Vec<CacheInvalidation> {
+        Vec::new()
+    }
 
     /// Asks the kernel to forget those of the inodes that nothing uses. Must not be called while holding a lock.
     fn release_inodes(&self, _inodes: &[InodeNumber]) {}
@@ -50,10 +56,21 @@ pub trait CloseSource: Send + Sync {
     fn collect_stores(&self, _ino: InodeNumber) {}
 }
 
+/// Returns an invalidation that has the same effect on the cache, and depends on nothing in this process.
+fn to_plain(notice: &CacheInvalidation) -> Option<CacheInvalidation> {
+    match notice {
+        CacheInvalidation::Changed(_) => None,
+        CacheInvalidation::Grown { ino, .. } => Some(CacheInvalidation::Content { ino: *ino }),
+        plain => Some(plain.clone()),
+    }
+}
+
 /// See the module documentation.
 #[derive(Default)]
 pub(crate) struct MountRegistry {
     invalidators: RwLock<BTreeMap<MountId, Arc<dyn CacheInvalidator>>>,
+    /// During a restart in place, the invalidations for the mounts that this process has yet to take over.
+    backlog: Mutex<Option<Vec<CacheInvalidation>>>,
     close_sources: Mutex<Vec<Weak<dyn CloseSource>>>,
     /// The mapped files whose stores the node has refused, until a flush reports them.
     pub(crate) lost_stores: Mutex<BTreeSet<VolumePath>>,
@@ -67,7 +84,27 @@ impl std::fmt::Debug for MountRegistry {
 
 impl MountRegistry {
     pub(crate) fn add(&self, mount: MountId, invalidator: Arc<dyn CacheInvalidator>) {
-        write_lock(&self.invalidators).insert(mount, invalidator);
+        write_lock(&self.invalidators).insert(mount, invalidator.clone());
+        let missed = lock(&self.backlog).clone();
+        if let Some(missed) = missed {
+            invalidator.invalidate(&missed);
+        }
+    }
+
+    /// Lists the invalidations that the next process must repeat.
+    pub(crate) fn list_unsent(&self) -> Vec<CacheInvalidation> {
+        let mounts = self.list().into_values();
+        let unsent = Vec::from_iter(mounts.flat_map(|mount| mount.list_unsent()));
+        unsent.iter().filter_map(to_plain).collect()
+    }
+
+    /// Keeps `unsent` and all further invalidations for each mount that is added before [`Self::end_backlog`].
+    pub(crate) fn begin_backlog(&self, unsent: Vec<CacheInvalidation>) {
+        *lock(&self.backlog) = Some(unsent);
+    }
+
+    pub(crate) fn end_backlog(&self) {
+        *lock(&self.backlog) = None;
     }
 
     pub(crate) fn remove(&self, mount: MountId) {
@@ -87,6 +124,9 @@ impl MountRegistry {
     pub(crate) fn invalidate(&self, except: Option<MountId>, stale: &[CacheInvalidation]) {
         if stale.is_empty() {
             return;
+        }
+        if let Some(backlog) = &mut *lock(&self.backlog) {
+            backlog.extend(stale.iter().filter_map(to_plain));
         }
         for (id, mount) in self.list() {
             if Some(id) != except {

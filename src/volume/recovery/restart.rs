@@ -39,7 +39,7 @@ use crate::inodes::database_table::HandedDatabase;
 use crate::inodes::forgotten::ForgottenInode;
 use crate::inodes::index_form::{IndexForm, LocalIndex};
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
-use crate::inodes::inode_table::InodeTable;
+use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::ordering::proposal::PendingProposal;
 use crate::inodes::overlay_file::{OverlayFile, OverlayTimes};
 use crate::inodes::own_commits::EarlierCommits;
@@ -66,6 +66,7 @@ struct InodeTableHeader {
     earlier_commits: EarlierCommits,
     databases: Vec<HandedDatabase>,
     kept_locks: HashSet<InodeNumber>,
+    unsent: Vec<CacheInvalidation>,
     inodes: usize,
 }
 
@@ -237,7 +238,8 @@ impl Volume {
     pub(crate) fn take_over(&self, found: &RecoveredJournal) -> VolumeResult<()> {
         restore_objects(self, found)?;
         let mut from = BufReader::new(File::open(self.dir().join(FILE))?);
-        let head: InodeTableHeader = read_frame(&mut from)?;
+        let mut head: InodeTableHeader = read_frame(&mut from)?;
+        self.mounts.begin_backlog(std::mem::take(&mut head.unsent));
         let heads: Vec<Oid> = head.heads.iter().copied().map(Oid::from).collect();
         let view = self.view_of(&heads)?;
         self.overlay_counter
@@ -288,6 +290,11 @@ impl Volume {
         }
         self.remove_restart_file();
         Ok(())
+    }
+
+    /// Notes that this process serves all mounts of the previous one.
+    pub fn end_take_over(&self) {
+        self.mounts.end_backlog();
     }
 
     fn save_index(&self, inode: &VolumeInode) -> VolumeResult<Option<RestartIndex>> {
@@ -362,6 +369,7 @@ impl VolumeWorker<'_> {
         }
 
         let mut to = BufWriter::new(File::create(v.dir().join(FILE))?);
+        let unsent = v.mounts.list_unsent();
         let table = v.lock();
         // The next process would take these files and locks for sound ones.
         if !table
@@ -389,6 +397,7 @@ impl VolumeWorker<'_> {
             earlier_commits: table.hand_over_commits(),
             databases: table.databases.hand_over(&table.locks),
             kept_locks: table.store_writers.kept_locks.clone(),
+            unsent,
             inodes: table.inodes.values().count(),
         };
         write_frame(&mut to, &head)?;

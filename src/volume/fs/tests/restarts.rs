@@ -2,6 +2,8 @@
 
 use super::identity::{assert_files, meet};
 use super::*;
+use crate::CacheInvalidator;
+use crate::inodes::inode_table::CacheInvalidation;
 use crate::inodes::locks::{FileLock, LockFamily};
 
 /// Opens the volume in `dir` as the next process does, up to the moment before it takes the mounts over.
@@ -270,5 +272,45 @@ fn the_logs_in_a_subdirectory_of_rocksdb_are_replicated() {
     let has_log = |path: &&str| b.lookup(walk(&b, path), b"000003.log").unwrap().is_some();
     let replicated = Vec::from_iter(paths.split(' ').filter(has_log));
     assert_eq!(replicated, ["db", "db/wal", "db/WAL", "db/wal_dir"]);
+    stop_nodes(&[&a, &b]);
+}
+
+/// A mount whose kernel never gets to process an invalidation.
+#[derive(Default)]
+struct StalledMount(Mutex<Vec<CacheInvalidation>>);
+
+impl CacheInvalidator for StalledMount {
+    fn invalidate(&self, stale: &[CacheInvalidation]) {
+        self.0.lock().unwrap().extend_from_slice(stale);
+    }
+
+    fn list_unsent(&self) -> Vec<CacheInvalidation> {
+        self.0.lock().unwrap().clone()
+    }
+}
+
+#[test]
+fn a_mount_learns_of_the_names_that_arrive_just_before_and_during_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b] = start_nodes(dir.path());
+    a.volume().watch(1, Arc::<StalledMount>::default());
+    put(&b, "before", "text");
+    send(&b, &a);
+    let a = take_over(&a, &dir.path().join("1"), 1);
+    put(&b, "during", "text");
+    send(&b, &a);
+
+    let list_names = |mount_id| {
+        let mount = Arc::<StalledMount>::default();
+        a.volume().watch(mount_id, mount.clone());
+        let notices = mount.list_unsent().into_iter();
+        Vec::from_iter(notices.filter_map(|notice| match notice {
+            CacheInvalidation::Entry { name, .. } => Some(name.to_string()),
+            _ => None,
+        }))
+    };
+    assert_eq!(list_names(1), ["before", "during"]);
+    a.volume().end_take_over();
+    assert!(list_names(2).is_empty());
     stop_nodes(&[&a, &b]);
 }
