@@ -619,7 +619,7 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
     assert!(fs::read(a.at("p/moved.bin")).expect("read") == moved);
     fs::rename(a.at("p"), a.at("q")).expect("renamed");
     a.write("p", "a file now");
-    assert_names(&refusal(&a, &restore("p/text")), &["mv p OTHER"]);
+    assert_names(&refusal(&a, &restore("p/text")), &["/p another name"]);
 }
 
 #[needs::fuse]
