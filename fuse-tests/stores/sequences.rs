@@ -19,6 +19,8 @@ use crate::restart::restart_in_place;
 
 const NODES: usize = 3;
 const STEPS: usize = 14;
+/// The period for which the history is kept.
+const KEPT: &str = "1s";
 /// The directory around the store.
 const AROUND: &str = "work";
 
@@ -115,6 +117,10 @@ impl StoreSequence {
             return restart_in_place(&self.nodes[node]);
         }
         eprintln!("{} starts a server", self.nodes[node].name());
+        // The nodes cut by themselves, and a cut can remove the state from which a running program goes on.
+        if self.timing == CutTiming::BetweenRuns {
+            self.nodes[node].prune_history("1h");
+        }
         let home = tempfile::tempdir().expect("a directory");
         let mut server =
             StoreServer::start(self.server, self.program, &self.dir(node), home.path());
@@ -137,6 +143,7 @@ impl StoreSequence {
         let is_whole = self.write_through(node, &mut server);
         assert!(server.stop() || !is_whole, "the server has failed");
         self.await_server(node);
+        self.nodes[node].prune_history(KEPT);
     }
 
     /// Like [`Self::run`], for a write of a server.
@@ -293,8 +300,12 @@ impl StoreSequence {
 
 /// Reads the store, so that a node has the content of its large files. An unsettled store cannot be opened, but its sides can.
 fn fetch_store(node: &RunningNode) {
-    let read_all = "find . -type f -exec cat {} + >/dev/null";
-    let output = try_script(read_all, &node.at(AROUND), &[]);
+    let read_all = r#"find "$DIR" -type f -exec cat {} + >/dev/null"#;
+    let read = |dir: PathBuf| {
+        let dir = dir.to_str().expect("text");
+        try_script(read_all, Path::new("/"), &[("DIR", dir)])
+    };
+    let output = read(node.at(AROUND));
     let conflicts = list_conflicts(node);
     assert!(
         output.status.success() || !conflicts.is_empty(),
@@ -302,7 +313,7 @@ fn fetch_store(node: &RunningNode) {
     );
     let stores = conflicts.iter().filter(|conflict| conflict.store.is_some());
     for side in stores.flat_map(|conflict| &conflict.copies) {
-        try_script(read_all, &side_directory(node, side), &[]);
+        read(side_directory(node, side));
     }
 }
 
@@ -324,7 +335,7 @@ fn run_sequences(program: &'static StoreProgram, server: ServerKind, timing: Cut
             writes: 0,
         };
         let first = &sequence.nodes[0];
-        first.prune_history("1s");
+        first.prune_history(KEPT);
         // A program would wait for a large file of which only a part has arrived.
         if timing == CutTiming::BetweenRuns {
             first.write(".gitattributes", "work/** large=16kb\n");
