@@ -14,5 +14,5 @@ mod meeting;
 pub mod note;
 mod sides;
 
-pub use differences::{find_changed, find_touched};
+pub use differences::{find_changed, find_changed_in_use, find_touched};
 pub use meeting::StoreMeeting;

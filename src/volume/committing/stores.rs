@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
+use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::merge::stores::find_changed;
+use cellfs_model::merge::stores::find_changed_in_use;
 use cellfs_model::merge::stores::finder::{StoreFinder, StorePlace};
 use cellfs_model::merge::stores::formats::MemberPart;
 use cellfs_model::record::state::RecordState;
@@ -46,14 +47,25 @@ pub(super) fn find_stores_in_use(
     if volume.lock().written_inodes().next().is_none() {
         return Ok(Vec::new());
     }
+    let is_written = |dir, name: &EntryName| {
+        let table = volume.lock();
+        let dir = table.by_id.get(&dir);
+        let file = dir.and_then(|dir| table.bound_inode(*dir, name));
+        file.is_some_and(|ino| table.has_writer(ino))
+    };
+    let src = volume.store.source_of(stage);
     let mut in_use = Vec::new();
-    for identity in find_changed(volume.store.source_of(stage), &old.state, new)? {
+    for (identity, lacks_log) in find_changed_in_use(src, &old.state, new, &is_written)? {
         let Some(place) = identity.place() else {
             continue;
         };
         let heads = old.head_ids();
         let mut used = StoreInUse {
-            store: OvertakenStore { identity, heads },
+            store: OvertakenStore {
+                identity,
+                heads,
+                lacks_log,
+            },
             files: HashSet::new(),
             uncommitted: Vec::new(),
         };
@@ -69,6 +81,10 @@ pub(super) fn find_stores_in_use(
             if table.is_dirty(inode.ino) {
                 used.uncommitted.extend(paths);
             }
+        }
+        // A merge does not hurry the commit of an ordinary file.
+        if lacks_log && used.uncommitted.iter().all(|path| *path == place.path) {
+            used.uncommitted.clear();
         }
         in_use.extend(Some(used).filter(|used| !used.files.is_empty()));
     }
@@ -149,7 +165,7 @@ impl VolumeWorker<'_> {
     /// Lists the overtaken stores as unsettled, because the next process would not know them.
     pub(crate) fn commit_overtaken_stores(&mut self) -> VolumeResult<()> {
         let overtaken = self.volume.lock().gather_store_evidence().overtaken;
-        if overtaken.is_empty() {
+        if overtaken.iter().all(|store| store.lacks_log) {
             return Ok(());
         }
         let view = self.volume.view();

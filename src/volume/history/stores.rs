@@ -26,6 +26,8 @@ pub(crate) struct OvertakenStore {
     pub(crate) identity: StoreIdentity,
     /// The heads that had the store as the program knows it.
     pub(crate) heads: Vec<Oid>,
+    /// The file is an ordinary one until the program writes a log beside it.
+    pub(crate) lacks_log: bool,
 }
 
 /// What the author of a commit knows about stores, beyond what the heads show.
@@ -85,8 +87,9 @@ pub(super) fn update_note(
     if may_be_outdated {
         let written = find_changed(src, &base.state, &own_state)?;
         let author = context.author;
-        for OvertakenStore { identity, heads } in
-            list_outdated(joined, &dots, &next.stores, &written)?
+        for OvertakenStore {
+            identity, heads, ..
+        } in list_outdated(joined, &dots, &next.stores, &written)?
         {
             let path = identity.follow(joined)?.path();
             if stores.iter().all(|store| store.identity.path() != path) {
@@ -121,7 +124,9 @@ fn list_outdated(
     let mut outdated = Vec::new();
     for store in &evidence.overtaken {
         let path = store.identity.follow(base)?.path();
-        if evidence.is_last_chance || written.iter().any(|other| other.path() == path) {
+        if evidence.is_last_chance && !store.lacks_log
+            || written.iter().any(|other| other.path() == path)
+        {
             outdated.push(store.clone());
         }
     }
@@ -140,6 +145,7 @@ fn list_outdated(
                 outdated.push(OvertakenStore {
                     identity: identity.clone(),
                     heads: found.iter().map(|found| found.id).collect(),
+                    lacks_log: false,
                 });
             }
         }

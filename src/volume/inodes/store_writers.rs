@@ -4,6 +4,8 @@
 
 use std::collections::HashSet;
 
+use cellfs_model::merge::stores::formats::MemberPart;
+
 use super::inode::InodeNumber;
 use super::inode_table::InodeTable;
 use crate::history::stores::{OvertakenStore, StoreEvidence};
@@ -13,7 +15,7 @@ use crate::history::stores::{OvertakenStore, StoreEvidence};
 pub(crate) struct StoreWriters {
     /// Has every inode with a handle that may write.
     open: HashSet<InodeNumber>,
-    /// Each store with the files that its program had open, and has not closed since.
+    /// Each store with the files that its program still has open, or has left with uncommitted writes.
     overtaken: Vec<(OvertakenStore, HashSet<InodeNumber>)>,
     /// The lock files that keep their names against the view, because programs use them.
     pub(crate) kept_locks: HashSet<InodeNumber>,
@@ -28,21 +30,43 @@ impl StoreWriters {
     pub(crate) fn note_overtaken(&mut self, store: OvertakenStore, files: HashSet<InodeNumber>) {
         let mut known = self.overtaken.iter_mut();
         match known.find(|(_, open)| !open.is_disjoint(&files)) {
-            Some((_, open)) => open.extend(files),
+            Some((earlier, open)) => {
+                if earlier.lacks_log {
+                    earlier.identity = store.identity;
+                    earlier.lacks_log = store.lacks_log;
+                }
+                open.extend(files);
+            }
             None => self.overtaken.push((store, files)),
         }
     }
 }
 
 impl InodeTable {
-    /// Notes that the last handle that may write to an inode is closed.
+    /// Notes that the last handle that may write to an inode is closed. The uncommitted writes to an overtaken store
+    /// remain those of its program, in whichever of its files they are.
     pub(crate) fn note_last_writer(&mut self, ino: InodeNumber) {
         self.store_writers.open.remove(&ino);
-        if !self.is_dirty(ino) {
-            for (_, files) in &mut self.store_writers.overtaken {
-                files.remove(&ino);
+        let mut overtaken = std::mem::take(&mut self.store_writers.overtaken);
+        for (store, files) in &mut overtaken {
+            if files.remove(&ino) {
+                let dirty = self.uncommitted.dirty_inodes();
+                files.extend(dirty.filter(|file| *file == ino || self.is_data_of(store, *file)));
             }
         }
+        self.store_writers.overtaken = overtaken;
+    }
+
+    fn is_data_of(&self, store: &OvertakenStore, ino: InodeNumber) -> bool {
+        let Some((place, inode)) = store.identity.place().zip(self.inodes.get(&ino)) else {
+            return false;
+        };
+        let is_data = |path| place.part_of(path) == Some(MemberPart::Data);
+        // A path that cannot be read may be one of the store.
+        let paths = self.list_paths(inode);
+        paths
+            .as_ref()
+            .map_or(true, |paths| paths.iter().any(is_data))
     }
 
     /// Returns whether a program can write to an inode, through a handle or a mapping.
@@ -60,7 +84,8 @@ impl InodeTable {
         self.store_writers.kept_locks.len() < count
     }
 
-    fn has_writer(&self, ino: InodeNumber) -> bool {
+    /// Returns whether an inode is open for writing, or has uncommitted content.
+    pub(crate) fn has_writer(&self, ino: InodeNumber) -> bool {
         self.is_dirty(ino) || self.inodes.get(&ino).is_some_and(|inode| inode.writers > 0)
     }
 

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
 
 use super::contents::StoreContents;
 use super::finder::{StoreFinder, StorePlace};
-use super::formats::{MemberPart, RENAMED_SQLITE};
+use super::formats::{MemberPart, RENAMED_SQLITE, StoreFormat};
 use super::note::StoreIdentity;
 use crate::merge::intent::IntentContext;
 use crate::record::change::RecordChange;
@@ -170,6 +172,21 @@ pub fn find_changed(
     old: &RecordState,
     new: &RecordState,
 ) -> RecordResult<Vec<StoreIdentity>> {
+    let changed = find_changed_in_use(src, old, new, &|_, _| false)?;
+    Ok(changed.into_iter().map(|(store, _)| store).collect())
+}
+
+/// Like [`find_changed`], and adds the changed files that a log would make a store, if a program writes such a file or
+/// its log. The flag is set for those. `is_written` takes a directory and a name.
+///
+/// # Errors
+/// Fails if a state cannot be read.
+pub fn find_changed_in_use(
+    src: RecordStore<'_>,
+    old: &RecordState,
+    new: &RecordState,
+    is_written: &dyn Fn(FileId, &EntryName) -> bool,
+) -> RecordResult<Vec<(StoreIdentity, bool)>> {
     let [old, new] = [old, new].map(|state| IntentContext { src, state });
     let names = ChangedNames::between(old, new)?;
     let mut finder = StoreFinder::new(new);
@@ -177,7 +194,27 @@ pub fn find_changed(
     let reduced = names.find_reduced(old, &mut finder)?;
     stores.extend(reduced.recognized);
     stores.extend(reduced.unrecognized);
-    stores.values().map(|store| store.follow(old)).collect()
+
+    let mut changed = Vec::new();
+    for format in StoreFormat::marked_by_a_log() {
+        for NameEntry { parent, name, .. } in &names.present {
+            let with_ending = |ending: &str| [name.as_bytes(), ending.as_bytes()].concat();
+            let members = format.endings().map(with_ending);
+            let mut members = members.filter_map(|member| EntryName::new(member).ok());
+            if members.any(|member| is_written(*parent, &member))
+                && let Some(path) = finder.path_in(*parent, name)?
+                && finder.store_of(&path)?.is_none()
+                && !stores.contains_key(&path)
+            {
+                let store = StoreIdentity::of(new, &StorePlace { format, path })?;
+                changed.push((store.follow(old)?, true));
+            }
+        }
+    }
+    for store in stores.values() {
+        changed.push((store.follow(old)?, false));
+    }
+    Ok(changed)
 }
 
 /// Lists the stores of a state whose data `changes` would write, move or remove.

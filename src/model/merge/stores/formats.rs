@@ -370,6 +370,14 @@ impl StoreFormat {
         FORMATS.iter().chain(others).find(|row| row.id == id)
     }
 
+    /// Lists the formats of which a file of any name is a store while it has a log.
+    pub(super) fn marked_by_a_log() -> impl Iterator<Item = &'static Self> {
+        let is_log = |list: &&[FileMarker]| matches!(list, [FileMarker::Beside(_)]);
+        FORMATS.iter().filter(move |format| {
+            matches!(format.shape, StoreShape::File { markers, .. } if markers.iter().any(is_log))
+        })
+    }
+
     /// Returns whether a store of this format is a directory, rather than a file with its logs.
     #[must_use]
     pub fn is_directory(&self) -> bool {

@@ -532,6 +532,48 @@ fn an_open_store_that_another_node_changes_conflicts_only_if_its_program_writes_
 }
 
 #[test]
+fn a_log_that_a_program_writes_for_an_overtaken_file_is_a_conflict() {
+    // Each row has the file, and the steps between the program's opening it and the next commit.
+    let rows = [
+        ("d.duckdb", "merge log close", true),
+        ("d.duckdb", "log merge close", true),
+        ("d.duckdb", "merge close log", false),
+        ("d", "merge log close", true),
+        ("d", "merge log", true),
+        ("d", "log merge close", true),
+        ("d", "log close merge", true),
+        ("d", "merge close log", false),
+        ("d", "merge restart close", false),
+    ];
+    for (name, steps, is_listed) in rows {
+        let cell = StoreTestCell::new(2, &[&format!("{name}=base")]);
+        let [a, b] = &cell.nodes[..] else { panic!() };
+        change(b, &[&format!("{name}=second")]);
+        let ino = walk(a, name);
+        a.open(ino, true, false).unwrap();
+        let mut log = None;
+        for step in steps.split(' ') {
+            match step {
+                "merge" => pull(b.volume(), a.volume()),
+                "close" => a.release(ino, true),
+                "restart" => drop(a.volume().freeze().unwrap()),
+                _ => {
+                    let name = format!("{name}.wal");
+                    let file = a.create(ROOT_INO, name.as_bytes(), 0o644, ME).unwrap();
+                    a.write(file.ino, 0, b"log").unwrap();
+                    log = Some(file.ino);
+                }
+            }
+        }
+        log.into_iter().for_each(|log| a.release(log, true));
+        change(a, &[]);
+        cell.meet();
+        let expected = is_listed.then(|| format!("{name}: duckdb n1 n2"));
+        assert_eq!(cell.listed(), expected.as_slice(), "{name}: {steps}");
+    }
+}
+
+#[test]
 fn a_command_that_changes_an_open_store_counts_like_another_node() {
     let cell = StoreTestCell::new(1, &VAULT);
     let node = &cell.nodes[0];
@@ -575,6 +617,7 @@ fn an_overtaken_state_that_a_cut_has_removed_is_an_incomplete_side() {
     let overtaken = OvertakenStore {
         identity: StoreIdentity::of(at, &place).unwrap(),
         heads: vec![id_of(ObjectKind::Commit, b"a commit that is gone")],
+        lacks_log: false,
     };
     volume
         .lock()
