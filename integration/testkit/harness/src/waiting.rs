@@ -5,6 +5,14 @@ use std::time::{Duration, Instant};
 
 use super::RunningNode;
 
+/// Returns the pause after a poll. A costly poll must leave processor time to the nodes that it waits
+/// for, and leaves more with each second of the wait. A cheap poll stays frequent.
+fn choose_pause(poll_began: Instant, wait_began: Instant) -> Duration {
+    let factor = 1.0 + 2.0 * wait_began.elapsed().as_secs_f64();
+    let pause = poll_began.elapsed().mul_f64(factor);
+    pause.clamp(Duration::from_millis(10), Duration::from_millis(250))
+}
+
 /// Waits until `condition` holds. On timeout, panics with the message from `otherwise`.
 pub fn wait_until(
     within: Duration,
@@ -22,11 +30,7 @@ pub fn wait_until(
             "not within {within:?}: {}",
             otherwise()
         );
-        // An expensive condition must leave CPU time to the nodes that it waits for.
-        let pause = poll
-            .elapsed()
-            .clamp(Duration::from_millis(10), Duration::from_millis(250));
-        std::thread::sleep(pause);
+        std::thread::sleep(choose_pause(poll, begin));
     }
 }
 
@@ -50,6 +54,7 @@ fn wait_for_agreement(
     let mut agreed_before = false;
     let begin = Instant::now();
     loop {
+        let poll = Instant::now();
         last.clear();
         last.extend(nodes.iter().map(|n| n.volume(volume)));
         // A commit that changes only empty directories or metadata leaves the view's id as it is.
@@ -86,6 +91,6 @@ fn wait_for_agreement(
                 .collect::<Vec<_>>()
                 .join("\n")
         );
-        std::thread::sleep(Duration::from_millis(30));
+        std::thread::sleep(choose_pause(poll, begin).max(Duration::from_millis(30)));
     }
 }
