@@ -1,7 +1,7 @@
 //! Large files on real nodes: transfers, edits, sparse files, kills and unavailable content.
 
 use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -317,9 +317,7 @@ fn unavailable_content_fails_without_blocking_other_files() {
 
 #[needs::fuse]
 #[test]
-fn a_small_change_is_previewed_and_can_be_edited_further_without_a_conflict() {
-    /// A version that arrives as a commit gets an inode number below this.
-    const FIRST_ALLOCATED_INODE: u64 = 1 << 63;
+fn a_small_change_can_be_edited_further_without_a_conflict() {
     let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let open = |node: &RunningNode, reads| {
@@ -329,7 +327,7 @@ fn a_small_change_is_previewed_and_can_be_edited_further_without_a_conflict() {
             .open(node.at("large"));
         file.expect("opened")
     };
-    // Holes keep the file cheap. 128 MiB is the smallest size that gets previews.
+    // Holes keep the file cheap.
     let file = File::create(nodes[0].at("large")).expect("made");
     file.set_len(128 * MIB as u64).expect("resized");
     drop(file);
@@ -348,11 +346,6 @@ fn a_small_change_is_previewed_and_can_be_edited_further_without_a_conflict() {
             read.is_ok() && found == text
         };
         wait_until(LONG, shows_text, || "the change".to_owned());
-        let inode = fs::metadata(&path).expect("there").ino();
-        assert!(
-            inode >= FIRST_ALLOCATED_INODE,
-            "no preview on node {reader}"
-        );
     }
     nodes[1].wait_committed();
     wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);

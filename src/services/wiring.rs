@@ -20,7 +20,6 @@ use cellfs_services_cell::service;
 use cellfs_services_cell::wiring::{CellServices, CellStateFiles};
 use cellfs_services_replicas::wiring::ReplicaServices;
 use cellfs_volume::history::view::HeadInfo;
-use cellfs_volume::inodes::preview_table::FilePreview;
 use cellfs_volume::{
     AuthorIdentity, CommitListener, HashedChunks, Volume, VolumeResult, VolumeStart,
 };
@@ -509,12 +508,6 @@ impl CommitListener for CommitForwarder {
         }
     }
 
-    fn wants_previews(&self) -> bool {
-        self.0
-            .upgrade()
-            .is_some_and(|services| services.cell.members.has_connected_peers())
-    }
-
     fn began_large_file(&self, volume: &VolumeName, file: Arc<File>, hashed: HashedChunks) {
         if let Some(services) = self.0.upgrade() {
             let upload =
@@ -524,12 +517,6 @@ impl CommitListener for CommitForwarder {
                     .clone()
                     .upload_early(volume.clone(), file, hashed);
             services.runtime.spawn(upload);
-        }
-    }
-
-    fn previewed(&self, volume: &VolumeName, preview: FilePreview) {
-        if let Some(services) = self.0.upgrade() {
-            services.replicas.replication.flood_preview(volume, preview);
         }
     }
 }

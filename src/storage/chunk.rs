@@ -8,13 +8,12 @@
 //! Invariants: equal content yields equal chunks and an equal manifest on every node. Data returned
 //! by the store hashes to the requested id.
 //!
-//! The API is synchronous. Only [`cut`] and [`patch`] start (scoped) threads. See
+//! The API is synchronous. Only [`cut`] starts (scoped) threads. See
 //! `docs/dev/chunks.md` for formats and rejected alternatives.
 
 pub mod block_sums;
 pub mod cut;
 pub mod manifest;
-pub mod patch;
 pub mod pointer;
 pub mod store;
 

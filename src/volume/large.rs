@@ -25,7 +25,6 @@ pub(crate) mod in_place;
 pub mod large_file_list;
 mod local_reader;
 pub(crate) mod packed;
-pub(crate) mod preview_source;
 pub(crate) mod read_pages;
 pub(crate) mod retained;
 mod storing;

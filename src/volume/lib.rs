@@ -95,7 +95,6 @@ use history::writer::CommitWriter;
 use inodes::inode::InodeNumber;
 use inodes::inode_table::{CacheInvalidation, InodeTable, LookupContext};
 use inodes::mounts::MountRegistry;
-use inodes::preview_table::FilePreview;
 use inodes::shared_table::SharedInodeTable;
 use inodes::{blobs, git_gate, size_holds};
 use large::{LargeFiles, content_dir};
@@ -144,16 +143,8 @@ pub trait CommitListener: Send + Sync {
     /// Called when the view has got a cut or a purge.
     fn removals_changed(&self) {}
 
-    /// Returns whether any peer would receive a preview.
-    fn wants_previews(&self) -> bool {
-        false
-    }
-
     /// Called when a program has written the beginning of a new large file, which may leave the node.
     fn began_large_file(&self, _volume: &VolumeName, _file: Arc<File>, _hashed: HashedChunks) {}
-
-    /// Called when a small change of a large file is durable, before the file is hashed.
-    fn previewed(&self, _volume: &VolumeName, _preview: FilePreview) {}
 }
 
 /// The local node as an author of commits.

@@ -1,10 +1,9 @@
-//! Moves the inode table and the mounts to a new view, and shows the previews of other nodes.
+//! Moves the inode table and the mounts to a new view.
 //!
 //! The worker calls this module after it has admitted heads or made a commit.
 
 pub(crate) mod growth;
 pub(crate) mod open_databases;
-pub(crate) mod preview;
 pub(crate) mod reconcile;
 pub(crate) mod refresh;
 mod store_locks;

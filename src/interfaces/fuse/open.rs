@@ -131,11 +131,7 @@ impl FuseAdapter {
                 Err(e) => reply.error(fail("open", ino, &e)),
             }
         };
-        let may_wait = if access.write {
-            self.fs.awaits_commit(ino)
-        } else {
-            self.fs.may_fill_index(ino)
-        };
+        let may_wait = !access.write && self.fs.may_fill_index(ino);
         if needs_source || may_wait {
             self.defer(&self.shared.waiters, thread, answer);
         } else if access.write && access.keeps_content && access.passthrough {

@@ -31,7 +31,7 @@ use self::inbox::{MessageInbox, MessageNumber, PeerBroadcast};
 use crate::events::EventService;
 use crate::members::MemberService;
 
-/// The first bytes of flooded payloads. Heads and previews have 1 and 2.
+/// The first bytes of flooded payloads. Heads have 1.
 const FLOODED_MESSAGE: u8 = 3;
 const FLOODED_ACK: u8 = 4;
 

@@ -8,7 +8,6 @@ mod lag;
 mod pacing;
 mod peer_fetch;
 mod plans;
-mod previews;
 pub mod reports;
 mod room;
 mod segments;
@@ -47,7 +46,7 @@ use crate::volumes::VolumeService;
 pub const QUEUE_CAPACITY: usize = 1024;
 /// Prefix of the gossip keys holding a volume's heads.
 pub const GOSSIP_KEY: &str = crate::members::state_keys::HEADS_PREFIX;
-/// Format version of flooded and gossiped head announcements. Previews use the next number.
+/// Format version of flooded and gossiped head announcements.
 const VERSION: u8 = 1;
 
 /// Announces the commits of this node, and fetches those of the others.

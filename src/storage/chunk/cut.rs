@@ -16,7 +16,6 @@ mod prefix_hashes;
 
 use std::fs::File;
 use std::io;
-use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use fastcdc::v2020::{Normalization, select_masks};
@@ -250,108 +249,6 @@ pub fn sha256(file: &File) -> io::Result<Sha256> {
         }
     }
     Ok(Sha256(hash.finish()))
-}
-
-/// Sorts ranges and merges overlapping or adjacent ranges.
-fn merge_ranges(changed: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
-    let mut sorted: Vec<_> = changed.filter(|r| !r.is_empty()).collect();
-    sorted.sort_unstable_by_key(|r| r.start);
-    let mut out: Vec<Range<u64>> = Vec::with_capacity(sorted.len());
-    for r in sorted {
-        match out.last_mut() {
-            Some(last) if last.end >= r.start => last.end = last.end.max(r.end),
-            _ => out.push(r),
-        }
-    }
-    out
-}
-
-/// A sliding read buffer holding a few chunks of a file.
-struct FileWindow<'a> {
-    file: &'a File,
-    len: u64,
-    at: u64,
-    bytes: Vec<u8>,
-}
-
-impl FileWindow<'_> {
-    /// Returns at least `want` bytes from `at`, or the rest of the file. `at` must not decrease
-    /// between calls.
-    fn read_from(&mut self, at: u64, want: usize) -> io::Result<&[u8]> {
-        let past = usize::try_from(at - self.at).unwrap_or(usize::MAX);
-        self.bytes.drain(..past.min(self.bytes.len()));
-        self.at = at;
-        let have = self.bytes.len();
-        let to_end = usize::try_from(self.len - at).unwrap_or(usize::MAX);
-        if have < want.min(to_end) {
-            self.bytes.resize(to_end.min(want), 0);
-            let fresh = &mut self.bytes[have..];
-            self.file.read_exact_at(fresh, at + have as u64)?;
-        }
-        Ok(&self.bytes)
-    }
-}
-
-/// Re-chunks a file that had the chunks `old` and differs only in `changed` and in length.
-///
-/// Returns the same chunks as [`chunk_file`], but reads a changed range only until the boundaries
-/// realign. Costs a few chunks per range plus a copy of the list.
-///
-/// # Errors
-/// See [`chunk_file`].
-pub fn rechunk_file(
-    file: &File,
-    old: &[ChunkRef],
-    changed: &[Range<u64>],
-) -> io::Result<Vec<ChunkRef>> {
-    rechunk_file_with(&CdcChunker::standard(), file, old, changed)
-}
-
-fn rechunk_file_with(
-    chunker: &CdcChunker,
-    file: &File,
-    old: &[ChunkRef],
-    changed: &[Range<u64>],
-) -> io::Result<Vec<ChunkRef>> {
-    let len = checked_len(file)?;
-    let was: u64 = old.iter().map(|p| u64::from(p.len)).sum();
-    let resized = was.min(len)..was.max(len);
-    let changed = merge_ranges(changed.iter().cloned().chain([resized]));
-    // A boundary depends on up to two bytes after the boundary.
-    let same = |from: u64, end: u64| {
-        let first = changed.partition_point(|r| r.end <= from);
-        changed.get(first).is_none_or(|r| r.start >= end + 2)
-    };
-    let mut window = FileWindow {
-        file,
-        len,
-        at: 0,
-        bytes: Vec::new(),
-    };
-    let mut zeros = None;
-    let mut extents = ExtentScanner::new(file, len);
-    let mut out = Vec::with_capacity(old.len());
-    let mut at = 0;
-    let mut olds = old.iter().peekable();
-    let mut old_at = 0;
-    while at < len {
-        while let Some(passed) = olds.next_if(|_| old_at < at) {
-            old_at += u64::from(passed.len);
-        }
-        let kept = olds.peek().filter(|_| old_at == at).map(|chunk| **chunk);
-        let chunk = match kept {
-            Some(p) if at + u64::from(p.len) <= len && same(at, at + u64::from(p.len)) => p,
-            _ => match extents.extent_at(at)? {
-                FileExtent::Zeros(end) if end - at >= chunker.max as u64 => {
-                    *zeros.get_or_insert_with(|| chunker.zero_chunk())
-                }
-                _ => chunker.split_first(window.read_from(at, chunker.max)?).0,
-            },
-        };
-        out.push(chunk);
-        at += u64::from(chunk.len);
-    }
-    Ok(out)
 }
 
 #[cfg(test)]

@@ -17,7 +17,6 @@
 
 mod walk;
 
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -48,9 +47,6 @@ pub const HEAD_BYTES: usize = 62;
 const NAME_BYTES: usize = 26;
 /// Maximum size of an encoded node.
 pub const NODE_BYTES_MAX: usize = 8 + ENTRIES_MAX * (28 + NAME_BYTES);
-
-/// The ids of manifest nodes, by their content.
-pub type KnownNodes = HashMap<Arc<Vec<u8>>, Oid>;
 
 /// The git object kind of a manifest node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -434,21 +430,7 @@ pub fn write<E>(
 /// and SHA-256.
 #[must_use]
 pub fn head_id(file: &ChunkedFile) -> Oid {
-    compute_ids(file, &KnownNodes::new()).head
-}
-
-/// Computes the id of the top tree, which identifies the chunks and ignores the SHA-256. Hashes only the nodes
-/// that `known` lacks.
-#[must_use]
-pub fn top_id(file: &ChunkedFile, known: &KnownNodes) -> Oid {
-    compute_ids(file, known).top
-}
-
-fn compute_ids(file: &ChunkedFile, known: &KnownNodes) -> ManifestIds {
     let mut put = |kind, bytes: Vec<u8>| {
-        if let Some(id) = known.get(&bytes) {
-            return Ok(*id);
-        }
         let kind = match kind {
             ManifestNodeKind::Blob => gix_object::Kind::Blob,
             ManifestNodeKind::Tree => gix_object::Kind::Tree,
@@ -458,7 +440,7 @@ fn compute_ids(file: &ChunkedFile, known: &KnownNodes) -> ManifestIds {
         Ok::<_, Infallible>(id.unwrap_or_else(|_| Oid::null(gix_hash::Kind::Sha1)))
     };
     let Ok(ids) = write(file, &mut put);
-    ids
+    ids.head
 }
 
 fn write_node<E>(

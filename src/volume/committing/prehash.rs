@@ -87,7 +87,7 @@ impl PrehashThread {
 #[derive(Debug)]
 enum PrehashTask {
     /// Hash an inode's overlay file for a commit, at the given generation.
-    Commit(InodeNumber, Arc<OverlayFile>, u64),
+    Commit(Arc<OverlayFile>, u64),
     /// Passed-through files to compare with their commits.
     Compare(Vec<InodeNumber>),
     /// Hash what a program has written so far. The flag is set if the file may yet become local.
@@ -118,7 +118,7 @@ impl PrehashThread {
         let cancelled = self.cancelled.clone();
         let is_done = self.is_done.clone();
         let of = match &next {
-            PrehashTask::Commit(_, s, generation) => Some((s.clone(), *generation)),
+            PrehashTask::Commit(s, generation) => Some((s.clone(), *generation)),
             _ => None,
         };
         let spawned = std::thread::Builder::new()
@@ -126,8 +126,7 @@ impl PrehashThread {
             .spawn(move || {
                 let should_continue = || !cancelled.load(Ordering::Relaxed);
                 match next {
-                    PrehashTask::Commit(ino, s, generation) => {
-                        volume.send_preview(ino, &should_continue);
+                    PrehashTask::Commit(s, generation) => {
                         volume.prehash_file(&s, generation, &should_continue);
                     }
                     PrehashTask::Compare(inos) => {
@@ -291,7 +290,7 @@ impl Volume {
             if in_place && !s.try_freeze() {
                 return None;
             }
-            Some(PrehashTask::Commit(ino, s.clone(), s.begin_prehash()?))
+            Some(PrehashTask::Commit(s.clone(), s.begin_prehash()?))
         })
     }
 

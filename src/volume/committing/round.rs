@@ -79,7 +79,6 @@ impl VolumeWorker<'_> {
             self.volume.poll_passthrough_files();
         }
         self.release_old_overlays();
-        self.volume.expire_previews(Instant::now());
 
         // A plan would cost time for each of these objects, and take none.
         let gate = &self.volume.git_gate;

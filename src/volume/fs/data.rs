@@ -89,12 +89,6 @@ impl VolumeFs {
         }
     }
 
-    /// Returns whether a change of the file would wait for a peer's commit.
-    #[must_use]
-    pub fn awaits_commit(&self, ino: InodeNumber) -> bool {
-        self.volume.lock().awaits_commit(ino)
-    }
-
     /// Implements [`VolumeFs::may_need_fetch`] for the inode table.
     pub(super) fn table_may_wait(&self, ino: InodeNumber) -> bool {
         let data = self.volume.lock().inodes.get(&ino).map(|i| i.data.clone());
@@ -312,7 +306,7 @@ impl VolumeFs {
                     self.volume.sync_overlay(&s)?;
                     prepared.synced = Some(s);
                 }
-                InodeContent::Memory(_) | InodeContent::Blob { .. } | InodeContent::Preview(_)
+                InodeContent::Memory(_) | InodeContent::Blob { .. }
                     if needs_overlay(&i.data, end) && prepared.copy_of(&i.data).is_none() =>
                 {
                     let data = i.data.clone();
@@ -354,11 +348,6 @@ impl VolumeFs {
         for attempt in 0..WRITER_RETRIES_MAX {
             let mut table = self.volume.lock();
             let inos = select_inodes(&mut table)?;
-            if let Some(ino) = inos.iter().find(|ino| table.awaits_commit(**ino)) {
-                drop(table);
-                self.volume.await_previewed_commit(*ino)?;
-                continue;
-            }
             for ino in &inos {
                 table.detect_writes(*ino);
             }
@@ -415,9 +404,7 @@ impl VolumeFs {
                 unjournaled = s.needs_journal_entry().then(|| s.clone());
                 patches.push(JournalPatch::Overlay { id, file: s.number });
             }
-            InodeContent::Memory(_) | InodeContent::Blob { .. } | InodeContent::Preview(_)
-                if needs_overlay(&i.data, end) =>
-            {
+            InodeContent::Memory(_) | InodeContent::Blob { .. } if needs_overlay(&i.data, end) => {
                 let copy = prepared.copy.map(|(_, s)| s);
                 let copy = copy.ok_or(VolumeError::Invalid(
                     "the file's content changed while the write was prepared",
@@ -426,7 +413,7 @@ impl VolumeFs {
                 patches.push(JournalPatch::Overlay { id, file });
                 data = Some(InodeContent::Overlay(copy));
             }
-            InodeContent::Blob { .. } | InodeContent::Preview(_) => {
+            InodeContent::Blob { .. } => {
                 let bytes = self.volume.read(&i.data.clone(), 0, u32::MAX)?;
                 data = Some(InodeContent::Memory(Arc::new(bytes)));
             }
@@ -502,7 +489,7 @@ impl VolumeFs {
         let id = i.id();
         let removed = i.removed;
         let is_first = (needs_open_patch(table, i) || is_frozen && !removed) && !passthrough;
-        let is_stored = matches!(i.data, InodeContent::Blob { .. } | InodeContent::Preview(_));
+        let is_stored = matches!(i.data, InodeContent::Blob { .. });
         let starts_empty = len == 0 && !passthrough && (is_first || is_frozen || is_stored);
         let mut patches = Vec::new();
         if len == 0 && is_first {
@@ -536,7 +523,7 @@ impl VolumeFs {
                 }
                 s.change(len..u64::MAX, |file| file.set_len(len))?;
             }
-            InodeContent::None | InodeContent::Blob { .. } | InodeContent::Preview(_) => {
+            InodeContent::None | InodeContent::Blob { .. } => {
                 return Err(VolumeError::IsDir);
             }
         }
@@ -617,7 +604,6 @@ impl PreparedOverlay {
         let is_same = match (source, data) {
             (InodeContent::Memory(a), InodeContent::Memory(b)) => Arc::ptr_eq(a, b),
             (InodeContent::Blob { id: a, .. }, InodeContent::Blob { id: b, .. }) => a == b,
-            (InodeContent::Preview(a), InodeContent::Preview(b)) => a == b,
             _ => false,
         };
         is_same.then_some(copy)

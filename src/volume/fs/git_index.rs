@@ -49,7 +49,6 @@ fn can_change_inode(table: &InodeTable, inode: &VolumeInode) -> bool {
         && inode.shown.role == EntryRole::Main
         && inode.writers == 0
         && !inode.is_write_passthrough()
-        && inode.data.preview().is_none()
         && !table.is_being_written(inode.ino)
         && table.other_writer(inode.ino).is_none()
 }
@@ -241,8 +240,7 @@ impl VolumeFs {
         let dir = inode.place.as_ref().map(|(dir, _)| *dir);
         drop(table);
 
-        let Some(dir) = dir.filter(|_| fits_in_memory(stored.len()) && stored.preview().is_none())
-        else {
+        let Some(dir) = dir.filter(|_| fits_in_memory(stored.len())) else {
             return Ok(None);
         };
         let Some(checkout) = self.find_checkout(dir)? else {

@@ -42,8 +42,7 @@ pub(super) fn is_private_mode(mode: u32) -> bool {
 /// Returns whether an inode can move to the local tree. Only a number from the counter is safe to
 /// keep: the table would derive any other number again if the file came back from another node.
 fn can_become_local(inode: &VolumeInode) -> bool {
-    let has_own_content = inode.data.preview().is_none() && inode.local_index().is_none();
-    save::is_plain(inode) && inode.ino >= FIRST_FRESH && has_own_content
+    save::is_plain(inode) && inode.ino >= FIRST_FRESH && inode.local_index().is_none()
 }
 
 impl VolumeFs {

@@ -89,11 +89,6 @@ impl VolumeFs {
         let wait_end = Instant::now() + BRIEF_PAUSE;
         loop {
             let mut table = self.volume.lock();
-            if access.write && table.awaits_commit(ino) {
-                drop(table);
-                self.volume.await_previewed_commit(ino)?;
-                continue;
-            }
             if access.write
                 && !has_awaited_container
                 && room::must_become_container(&self.volume, &table, ino)
@@ -387,7 +382,7 @@ impl VolumeFs {
                 room::require_room_after_copy(&self.volume, data.len())?;
                 copy
             }
-            InodeContent::None | InodeContent::Preview(_) => return Ok(()),
+            InodeContent::None => return Ok(()),
         };
         if !matches!(data, InodeContent::Overlay(_)) {
             ready.copy = Some((data, s.clone()));

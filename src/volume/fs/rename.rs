@@ -301,7 +301,7 @@ impl VolumeFs {
         let may_stay_local =
             table.waiting.contains(op.moved) && is_temporary_name(op.to.name.as_bytes());
         // In an ordered directory nothing is merged, and other nodes must see a new file.
-        if !is_free || may_stay_local || moved.lease.is_some() || moved.data.preview().is_some() {
+        if !is_free || may_stay_local || moved.lease.is_some() {
             return Ok(None);
         }
         self.find_resumable_file(

@@ -29,7 +29,6 @@ use crate::Volume;
 use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
 use crate::committing::prehash::PREHASH_BYTES_MIN;
-use crate::error::VolumeError;
 use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
@@ -226,8 +225,6 @@ impl VolumeFs {
         };
         match &data {
             InodeContent::None => {}
-            // Only a file that was created through a mount can be an editor's temporary file.
-            InodeContent::Preview(_) => return Err(VolumeError::Stale),
             InodeContent::Blob { id, chunked, .. } => {
                 let kind = if *chunked { FileKind::Large } else { n.kind };
                 patches.push(open(kind, *id));

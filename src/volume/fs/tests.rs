@@ -46,7 +46,6 @@ mod passthrough;
 mod posix;
 mod prehash;
 mod present;
-mod previews;
 mod racing;
 mod random_ops;
 mod random_trees;

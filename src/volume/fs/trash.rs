@@ -237,8 +237,7 @@ impl VolumeFs {
         let is_written = table.is_dirty(inode.ino)
             || table.uncommitted.is_committing_content(inode.ino)
             || table.other_writer(inode.ino).is_some()
-            || inode.is_write_passthrough() && inode.writers > 0
-            || inode.data.preview().is_some();
+            || inode.is_write_passthrough() && inode.writers > 0;
         if inode.is_new || is_written {
             return Ok(false);
         }

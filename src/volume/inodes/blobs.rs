@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::io::Write;
 use std::num::NonZeroUsize;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
@@ -26,7 +25,6 @@ use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::PACKED_BYTES_MAX;
 use cellfs_storage::chunk::block_sums::BlockSums;
 use cellfs_storage::chunk::cut::KnownChunks;
-use cellfs_storage::chunk::patch;
 use cellfs_storage::chunk::store::CHECK_LIFETIME;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use lru::LruCache;
@@ -154,12 +152,6 @@ impl Volume {
             InodeContent::None => Ok(Vec::new()),
             InodeContent::Memory(v) => Ok(copy_range(v, at, len)),
             InodeContent::Overlay(s) => read_at(&*s.file()?, at, want),
-            InodeContent::Preview(preview) => {
-                let mut bytes = self.large.read_large(&preview.base_head, at, len)?;
-                bytes.resize(usize::try_from(want).map_err(std::io::Error::other)?, 0);
-                patch::apply(&preview.patches, at, &mut bytes);
-                Ok(bytes)
-            }
             InodeContent::Blob { id, chunked, .. } if *chunked => {
                 self.large.read_large(id, at, len)
             }
@@ -377,9 +369,6 @@ impl Volume {
             let known = KnownChunks::new(&self.large.list_chunks(&head)?);
             overlay.record.start_from(head, known);
             to.set_len(data.len())?;
-            for patch in data.preview().iter().flat_map(|preview| &preview.patches) {
-                overlay.change(patch.range(), |to| to.write_all_at(&patch.bytes, patch.at))?;
-            }
             overlay.set_derived();
             return Ok(overlay);
         }

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use super::index_form::IndexForm;
 use super::overlay_file::OverlayFile;
-use super::preview_table::FilePreview;
 use crate::journal::JournalPatch;
 
 /// An inode number as seen by the kernel. Never reused while the node runs.
@@ -57,8 +56,6 @@ pub enum InodeContent {
     Memory(Arc<Vec<u8>>),
     /// In an overlay file.
     Overlay(Arc<OverlayFile>),
-    /// A large file in the store, with a change that a peer has not committed yet.
-    Preview(Arc<FilePreview>),
 }
 
 impl InodeContent {
@@ -76,16 +73,6 @@ impl InodeContent {
             Self::Blob { len, .. } => *len,
             Self::Memory(v) => v.len() as u64,
             Self::Overlay(s) => s.len(),
-            Self::Preview(preview) => preview.len,
-        }
-    }
-
-    /// Returns the preview, if the content is one.
-    #[must_use]
-    pub fn preview(&self) -> Option<&Arc<FilePreview>> {
-        match self {
-            Self::Preview(preview) => Some(preview),
-            _ => None,
         }
     }
 
@@ -94,7 +81,6 @@ impl InodeContent {
     pub fn manifest(&self) -> Option<Oid> {
         match self {
             Self::Blob { id, chunked, .. } if *chunked => Some(*id),
-            Self::Preview(preview) => Some(preview.base_head),
             _ => None,
         }
     }

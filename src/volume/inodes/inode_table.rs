@@ -29,7 +29,6 @@ use super::inode::{ChildEntry, InodeContent, InodeMap, InodeNumber, ROOT_INO, Vo
 use super::late_commits::LateCommits;
 use super::name_change::NameChange;
 use super::overlay_file::OverlayFile;
-use super::preview_table::PreviewTable;
 use super::uncommitted::{PendingName, UncommittedWrites};
 use super::vacated::{VacatedName, VacatedPath};
 use crate::error::VolumeError;
@@ -141,7 +140,6 @@ pub struct InodeTable {
     pub(crate) next_ino: InodeNumber,
     pub(crate) growth: GrowthChecks,
     pub(super) releases: super::idle_inodes::InodeReleases,
-    pub(crate) previews: PreviewTable,
     /// The locks of programs.
     pub locks: super::locks::LockTable,
     pub(crate) databases: super::database_table::DatabaseTable,
@@ -186,7 +184,6 @@ impl InodeTable {
             arrivals: Default::default(),
             next_ino: FIRST_FRESH,
             growth: GrowthChecks::default(),
-            previews: PreviewTable::default(),
             releases: Default::default(),
             locks: Default::default(),
             databases: Default::default(),
@@ -249,7 +246,7 @@ impl InodeTable {
     fn save_forgotten(&mut self, gone: &VolumeInode) {
         let times = [gone.attr.atime, gone.attr.ctime];
         let is_derivable = gone.ino < FIRST_FRESH && times == [gone.attr.mtime, gone.derived_ctime];
-        if gone.removed || gone.place.is_none() || is_derivable || gone.data.preview().is_some() {
+        if gone.removed || gone.place.is_none() || is_derivable {
             return;
         }
         let f = ForgottenInode {

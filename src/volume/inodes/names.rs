@@ -21,7 +21,6 @@ use super::inode::{
     VolumeInode, attr_of,
 };
 use super::inode_table::{CacheInvalidation, InodeTable, ListedEntry, LookupContext};
-use super::preview_table::ShownPreview;
 use super::submodule::in_folder;
 use super::uncommitted::PendingChange;
 use crate::VolumeResult;
@@ -232,24 +231,6 @@ impl InodeTable {
         s: &VisibleEntry,
     ) -> Result<NewInodeParts, VolumeError> {
         let mut attr = attr_of(s);
-        if let Some(ShownPreview { preview, ino, .. }) = self.previews.for_entry(s).cloned() {
-            let ino = if self.inodes.contains_key(&ino) {
-                self.fresh_ino()
-            } else {
-                ino
-            };
-            if let Some(shown) = self.previews.get_mut(preview.file) {
-                shown.ino = ino;
-            }
-            return Ok(NewInodeParts {
-                ino,
-                data: InodeContent::Preview(preview),
-                attr,
-                derived_ctime: 0,
-                created_ms: 0,
-            });
-        }
-
         let data = self.data_of(cx, s)?;
         let Some(forgotten) = self.take_forgotten(s) else {
             attr.ctime = self.derive_change_time(cx, s, CountedCommits::All)?;
@@ -287,11 +268,6 @@ impl InodeTable {
         Ok(())
     }
 
-    /// Returns whether the inode shows the preview that a view entry has, or neither has one.
-    fn has_preview_of(&self, inode: &VolumeInode, s: &VisibleEntry) -> bool {
-        inode.data.preview() == self.previews.for_entry(s).map(|shown| &shown.preview)
-    }
-
     /// Returns whether a view entry is a hard link to the inode's file, at the inode's version or
     /// at a version preceding local changes.
     fn is_name_of(&self, ino: InodeNumber, s: &VisibleEntry) -> bool {
@@ -303,8 +279,7 @@ impl InodeTable {
         let same = i.kind == s.kind.posix_kind()
             && ids(&i.shown) == ids(s)
             && i.link_count > 0
-            && !i.removed
-            && self.has_preview_of(i, s);
+            && !i.removed;
         let content = |v: &VersionRef| (v.id, v.content);
         let is_current = i
             .shown
@@ -363,7 +338,7 @@ impl InodeTable {
             // The inode and the kernel have the entries of the directories that it has stood for.
             return free && i.shown.dirs == s.dirs;
         }
-        free && clean && i.shown.blob == s.blob && self.has_preview_of(i, s)
+        free && clean && i.shown.blob == s.blob
     }
 
     /// Returns the content of a view entry. A merge result that exists only in the stage is kept in
@@ -501,10 +476,9 @@ impl InodeTable {
 
     /// Returns whether an inode can keep its name when the view has `s` there.
     pub(crate) fn still_shows(&self, ino: InodeNumber, s: &VisibleEntry) -> bool {
-        let is_alike = |i: &&VolumeInode| s.kind == i.shown.kind && self.has_preview_of(i, s);
         self.inodes
             .get(&ino)
-            .filter(is_alike)
+            .filter(|i| s.kind == i.shown.kind)
             .is_some_and(|i| match s.kind {
                 FileKind::Dir => s.dirs.iter().any(|d| i.shown.dirs.contains(d)),
                 // With several hard links, the file ids must match exactly.
@@ -553,9 +527,6 @@ impl VolumeInode {
     fn update_from_view(&mut self, s: VisibleEntry) {
         let old = self.attr;
         self.attr = attr_of(&s);
-        if let Some(preview) = self.data.preview() {
-            self.attr.mtime = preview.mtime;
-        }
         self.attr.ctime = old.ctime.max(bound_from_mtime(self.attr.mtime));
         self.attr.atime = old.atime;
         self.link_count = link_count_of(&s);

@@ -74,11 +74,10 @@ impl InodeTable {
             })));
         }
 
-        let is_stored = entry.kind.has_bytes() && self.previews.for_entry(&entry).is_none();
         let mut file = PeekedFile {
             ino: stable_ino(&entry),
             attr: attr_of(&entry),
-            content: is_stored.then_some((entry.kind, entry.blob)),
+            content: entry.kind.has_bytes().then_some((entry.kind, entry.blob)),
         };
         let forgotten = self.forgotten.peek(entry.id());
         if let Some(forgotten) = forgotten.filter(|forgotten| forgotten.blob == entry.blob) {
@@ -101,10 +100,8 @@ impl InodeTable {
 
         let may_change = inode.writers > 0 || inode.is_write_passthrough();
         // Programs may read other bytes than the stored ones of an index, and of a file in an ordered directory.
-        let is_plain = inode.kind.has_bytes()
-            && inode.data.preview().is_none()
-            && inode.local_index().is_none()
-            && inode.lease.is_none();
+        let is_plain =
+            inode.kind.has_bytes() && inode.local_index().is_none() && inode.lease.is_none();
         let is_stored = is_plain && !may_change && !self.is_being_written(inode.ino);
         PeekedEntry::File(PeekedFile {
             ino: inode.ino,

@@ -1,7 +1,7 @@
 //! The record of the writes to an overlay file: the chunks that the file is known to have, and which have changed.
 //!
 //! Every pass over the file starts from the record and renews it, so no pass repeats the work of another. That holds
-//! for a commit, a preview, the hashing behind a writer, and the conversion to a container.
+//! for a commit, the hashing behind a writer, and the conversion to a container.
 //!
 //! Invariant: a chunk that the record calls unchanged has not been written through the node. A file that programs
 //! write by passthrough has no valid record. Threads: any. The state's lock is a leaf, and is held during a write but

@@ -278,8 +278,7 @@ impl InodeTable {
         self.inodes.get(&ino).is_some_and(|i| {
             let is_same_file = i.kind == FileKind::File
                 && new.kind.posix_kind() == FileKind::File
-                && i.id() == new.id()
-                && i.data.preview().is_none();
+                && i.id() == new.id();
             let is_main = i.shown.role == EntryRole::Main && new.role == EntryRole::Main;
             let is_read_only =
                 i.writers == 0 && i.passthrough.is_none() && !self.is_being_written(ino);

@@ -263,7 +263,6 @@ fn find_next_version(
             && next.role == EntryRole::Main
             && next.kind.posix_kind() == FileKind::File
             && next.blob != inode.shown.blob
-            && inode.data.preview().is_none()
     }))
 }
 

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Instant;
 
 use cellfs_base::name::EntryName;
 use cellfs_model::merge::diff::{self, ChangedName};
@@ -39,7 +38,6 @@ impl Volume {
         origin: ChangeOrigin,
         stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<()> {
-        self.end_previews(table, Instant::now(), stale)?;
         let waiting: Vec<_> = table.stale.drain().collect();
         let refreshed = refresh::refresh_content(self, table, from, to, stale)?;
         // The diff needs the derived objects of the two views.

@@ -183,7 +183,7 @@ impl OfflineVolume {
                     }
                     read_at(&file, 0, len)?
                 }
-                InodeContent::None | InodeContent::Preview(_) => Vec::new(),
+                InodeContent::None => Vec::new(),
             };
             Ok((kind, stage.put(ObjectKind::Blob, bytes)?))
         };

@@ -21,7 +21,6 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::time::Instant;
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::io_error::if_present;
@@ -43,7 +42,6 @@ use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::ordering::proposal::PendingProposal;
 use crate::inodes::overlay_file::{OverlayFile, OverlayTimes};
 use crate::inodes::own_commits::EarlierCommits;
-use crate::inodes::preview_table::FilePreview;
 use crate::journal::{JournalEntry, JournalError, RecoveredJournal};
 use crate::{Volume, VolumeResult, WorkerRequest};
 
@@ -90,7 +88,6 @@ enum RestartContent {
     },
     /// A large file whose container is open for passthrough.
     Container(#[serde(with = "oid_bytes")] Oid),
-    Preview(FilePreview),
 }
 
 /// A frame after the inodes.
@@ -160,7 +157,6 @@ impl Volume {
         let blob = |id, len, chunked| RestartContent::Blob { id, len, chunked };
         Ok(match &i.data {
             InodeContent::None => RestartContent::None,
-            InodeContent::Preview(preview) => RestartContent::Preview(preview.as_ref().clone()),
             InodeContent::Blob { id, len, chunked } => blob(*id, *len, *chunked),
             InodeContent::Memory(m) => {
                 if !chunked && id_of(ObjectKind::Blob, m) == id && is_stored()? {
@@ -202,7 +198,6 @@ impl Volume {
     ) -> VolumeResult<InodeContent> {
         Ok(match bytes {
             RestartContent::None => InodeContent::None,
-            RestartContent::Preview(preview) => InodeContent::Preview(Arc::new(preview)),
             RestartContent::Blob { id, len, chunked } => InodeContent::Blob { id, len, chunked },
             RestartContent::Inline(bytes) => InodeContent::Memory(Arc::new(bytes)),
             RestartContent::Overlay {
@@ -428,9 +423,6 @@ impl InodeTable {
         for i in inodes {
             if i.is_write_passthrough() {
                 self.uncommitted.begin_passthrough(i.ino);
-            }
-            if let (Some(preview), Some(_)) = (i.data.preview(), &i.place) {
-                self.previews.insert(preview.clone(), i.ino, Instant::now());
             }
             if i.writers > 0 {
                 self.store_writers.note_open(i.ino);

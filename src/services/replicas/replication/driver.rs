@@ -397,7 +397,6 @@ impl ReplicationDriver<'_> {
                         self.dispatch(ReplicationEvent::Announced { from, head, pack });
                     }
                 } else {
-                    self.service.receive_preview(author, &payload);
                     self.service
                         .messages
                         .receive_flooded_message(author, &payload);

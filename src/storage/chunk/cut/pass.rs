@@ -79,19 +79,6 @@ fn is_zeros(bytes: &[u8]) -> bool {
         .all(|part| ZEROS.starts_with(part))
 }
 
-impl KnownChunks {
-    /// Returns whether a pass would read at least `bytes` of the file, which now has `len` bytes.
-    #[must_use]
-    pub fn leaves_unhashed(&self, len: u64, bytes: u64) -> bool {
-        let leaves_enough = |hashed: &[PositionedChunk]| {
-            len - hashed.last().map_or(0, PositionedChunk::end) >= bytes
-        };
-        // The search for a saved state hashes the ids of all chunks before the first change.
-        leaves_enough(self.reusable_prefix(len))
-            || leaves_enough(ResumingHasher::resume(self, len).1)
-    }
-}
-
 impl FilePass<'_, '_> {
     /// Runs the pass.
     ///

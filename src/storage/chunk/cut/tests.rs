@@ -1,6 +1,7 @@
 //! Tests that chunk boundaries are stable and that incremental chunking matches full chunking.
 
 use std::io::Write;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use proptest::prelude::*;
@@ -287,8 +288,6 @@ proptest! {
         // A truncated and regrown range also counts as changed.
         changed.push(least..bytes.len() as u64);
         let file = sparse(&bytes);
-        let new = rechunk_file_with(&small(), &file, &old, &changed).unwrap();
-        prop_assert_eq!(&new, &reference_chunks(&small(), &bytes));
 
         let mut known = KnownChunks::new(&old);
         changed.push(least..u64::MAX);
@@ -305,31 +304,9 @@ on_read: &|_, _| (),
             should_continue: &|| true,
         };
         let passed = pass.run_with(&small()).unwrap();
-        prop_assert_eq!(passed.chunks, new);
+        prop_assert_eq!(passed.chunks, reference_chunks(&small(), &bytes));
         prop_assert_eq!(passed.sha256, Sha256(sha2::Sha256::digest(&bytes).into()));
     }
-}
-
-#[test]
-fn rechunking_reads_only_near_the_change() {
-    let mut bytes = noise(6, 24 << 20);
-    let old = chunk_file(&file_of(&bytes)).unwrap();
-    let at = 9 << 20;
-    bytes[at..at + 4096].copy_from_slice(&noise(7, 4096));
-    let new = chunk_file(&file_of(&bytes)).unwrap();
-    // Corrupt the data far from the change. The result must be unaffected.
-    let mut elsewhere = vec![1; bytes.len()];
-    let around = at - (2 << 20)..at + (5 << 20);
-    elsewhere[around.clone()].copy_from_slice(&bytes[around]);
-    let changed = at as u64..at as u64 + 4096;
-    let got = rechunk_file(&file_of(&elsewhere), &old.chunks, &[changed]);
-    assert_eq!(got.unwrap(), new.chunks);
-    let fresh = new
-        .chunks
-        .iter()
-        .filter(|p| !old.chunks.contains(p))
-        .count();
-    assert!((1..4).contains(&fresh), "{fresh}");
 }
 
 #[test]
@@ -381,9 +358,12 @@ fn a_pass_skips_the_prefix_and_replaces_damage_after_it() {
     let file = file_of(&bytes);
     let mut known = KnownChunks::new(&chunk_file(&file).unwrap().chunks);
     let len = bytes.len() as u64;
-    assert!(!known.leaves_unhashed(len, 1));
-    assert!(known.leaves_unhashed(len + 10, 10));
-    assert!(!known.leaves_unhashed(len + 10, u64::from(CHUNK_BYTES_MAX) + 11));
+    let count_unhashed = |len| {
+        let (_, hashed) = prefix_hashes::ResumingHasher::resume(&known, len);
+        len - hashed.last().unwrap().end()
+    };
+    assert_eq!(count_unhashed(len), 0);
+    assert!((10..=u64::from(CHUNK_BYTES_MAX) + 10).contains(&count_unhashed(len + 10)));
 
     let at = 15 << 20;
     bytes[at..at + 6].copy_from_slice(b"change");

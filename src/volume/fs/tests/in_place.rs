@@ -124,9 +124,6 @@ fn the_first_change_copies_only_the_chunks_that_it_touches() {
         file.write(2_000_000, b"change");
         assert!(file.is_in_first_container());
         assert!(file.volume.chunks().unwrap().stats().live_bytes < 1 << 21);
-        let ino = walk(&fs(&file.volume), "big");
-        let preview = file.volume.make_preview(ino, &|| true).unwrap();
-        assert_eq!(preview.unwrap().patches.len(), 1);
         file.commit();
         file.check("committed");
         // A stop turns the file into the container of the new version.
@@ -267,19 +264,13 @@ fn count_bytes_read_by_this_thread() -> u64 {
 }
 
 #[test]
-fn neither_a_write_nor_its_preview_reads_the_whole_file() {
+fn a_write_does_not_read_the_whole_file() {
     let mut file = ContainedFile::new(7);
     file.write(file.content.len(), &noise(8, 30 << 20));
     file.restart();
-    let ino = walk(&fs(&file.volume), "big");
     let before = count_bytes_read_by_this_thread();
     file.write(2_000_000, b"change");
     file.write(file.content.len(), b"appended");
-    let preview = file.volume.make_preview(ino, &|| true).unwrap().unwrap();
-    assert_eq!(
-        (preview.patches.len(), preview.len),
-        (2, file.content.len() as u64)
-    );
     let read = count_bytes_read_by_this_thread() - before;
     assert!(read < 10 << 20, "{read}");
     file.volume.stop().unwrap();
