@@ -3,6 +3,7 @@
 //! The worker calls this module after it has admitted heads or made a commit.
 
 pub(crate) mod growth;
+mod next_version;
 pub(crate) mod open_databases;
 pub(crate) mod reconcile;
 pub(crate) mod refresh;

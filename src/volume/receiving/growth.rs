@@ -11,13 +11,13 @@ use std::time::Instant;
 
 use cellfs_base::clock;
 use cellfs_base::id::Oid;
-use cellfs_model::merge::repository::layout::needs_new_inode;
 use cellfs_model::merge::similarity::is_text;
-use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
+use cellfs_model::merge::visible::VisibleEntry;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
+use super::next_version::{FollowMode, may_take_version, take_version};
 use crate::error::VolumeError;
 use crate::inodes::growth_checks::{CheckState, GrowthCheck, UnprovenTail};
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
@@ -51,16 +51,10 @@ impl Volume {
         new: &VisibleEntry,
         stale: &mut Vec<CacheInvalidation>,
     ) -> GrowthOutcome {
+        if !may_extend(table, ino, new) {
+            return GrowthOutcome::Unchanged;
+        }
         match table.growth.states.get(&ino) {
-            _ if needs_new_inode(new.name.as_bytes()) => GrowthOutcome::Unchanged,
-            _ if table
-                .inodes
-                .get(&ino)
-                .is_some_and(|inode| inode.local_index().is_some()) =>
-            {
-                GrowthOutcome::Unchanged
-            }
-            _ if !table.may_extend(ino, new) => GrowthOutcome::Unchanged,
             Some(CheckState::Fetching) => GrowthOutcome::Undecided,
             Some(CheckState::Failed) => GrowthOutcome::Unchanged,
             None => self
@@ -144,14 +138,7 @@ impl Volume {
         let inode = table.inode_mut(ino)?;
         let len = data.len();
         self.size_holds.hold(ino, inode.data.len(), len);
-        inode.data = data;
-        inode.shown.kind = new.kind;
-        inode.shown.blob = new.blob;
-        inode.shown.merged = new.merged;
-        inode.shown.versions.clone_from(&new.versions);
-        inode.attr.mtime = new.mtime;
-        // The file is no longer an editor's temporary file once another node has written to it.
-        inode.created_ms = 0;
+        take_version(inode, new, data, FollowMode::Append);
         if new.kind == FileKind::Large {
             table.growth.note_growth(ino, Instant::now());
         }
@@ -233,7 +220,7 @@ impl Volume {
         // Take the checked version even if the view has moved on: a busy log is always ahead.
         if !is_prefix {
             table.growth.states.insert(ino, CheckState::Failed);
-        } else if table.may_extend(ino, &check.new) && table.inode(ino)?.shown.blob == check.old {
+        } else if may_extend(&table, ino, &check.new) && table.inode(ino)?.shown.blob == check.old {
             stale.push(self.extend_inode(&mut table, ino, &check.new, check.tail.offset)?);
             let changes = NameChange::written_in_place(table.inode(ino)?);
             stale.extend(changes.map(CacheInvalidation::changed));
@@ -272,19 +259,10 @@ impl Volume {
     }
 }
 
-impl InodeTable {
-    /// A writer keeps the version it opened, so that its writes merge with the remote ones.
-    fn may_extend(&self, ino: InodeNumber, new: &VisibleEntry) -> bool {
-        self.inodes.get(&ino).is_some_and(|i| {
-            let is_same_file = i.kind == FileKind::File
-                && new.kind.posix_kind() == FileKind::File
-                && i.id() == new.id();
-            let is_main = i.shown.role == EntryRole::Main && new.role == EntryRole::Main;
-            let is_read_only =
-                i.writers == 0 && i.passthrough.is_none() && !self.is_being_written(ino);
-            is_same_file && is_main && is_read_only && !i.removed && i.shown.blob != new.blob
-        })
-    }
+fn may_extend(table: &InodeTable, ino: InodeNumber, new: &VisibleEntry) -> bool {
+    table.inodes.get(&ino).is_some_and(|inode| {
+        may_take_version(inode, table.is_being_written(ino), new, FollowMode::Append)
+    })
 }
 
 /// Cuts `bytes` at the offsets at which the chunks of `model` end.

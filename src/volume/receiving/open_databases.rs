@@ -14,9 +14,10 @@ use std::sync::Arc;
 use cellfs_base::name::EntryName;
 use cellfs_model::merge::databases::{DATABASE_MAGIC, SHARED_MEMORY, database_name, sidecar_names};
 use cellfs_model::merge::diff::ChangedName;
-use cellfs_model::merge::visible::{self, EntryRole, VisibleEntry};
+use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::model::FileKind;
 
+use super::next_version::{FollowMode, may_take_version, take_version};
 use crate::error::VolumeError;
 use crate::history::view::View;
 use crate::inodes::database_table::{
@@ -258,12 +259,9 @@ fn find_next_version(
     let Some((dir, name)) = &inode.place else {
         return Ok(None);
     };
-    Ok(entry_in_view(volume, table, *dir, name)?.filter(|next| {
-        next.id() == inode.id()
-            && next.role == EntryRole::Main
-            && next.kind.posix_kind() == FileKind::File
-            && next.blob != inode.shown.blob
-    }))
+    let is_written = table.is_being_written(ino);
+    let next = entry_in_view(volume, table, *dir, name)?;
+    Ok(next.filter(|next| may_take_version(inode, is_written, next, FollowMode::BetweenLocks)))
 }
 
 /// Returns whether the view has a journal that SQLite would roll back. A journal that starts with a zero has ended.
@@ -354,20 +352,7 @@ fn follow_database(
     let needs_mask = !is_noticed || new.can_be_masked() && has_hot_journal(volume, table, ino)?;
     let mask = needs_mask.then(|| CounterMask::for_version(&next.blob));
 
-    let inode = table.inode_mut(ino)?;
-    inode.data = data;
-    inode.attr.mtime = next.mtime;
-    inode.attr.ctime = inode
-        .attr
-        .ctime
-        .max(next.mtime)
-        .max(cellfs_base::clock::now_ns());
-    inode.shown.kind = next.kind;
-    inode.shown.blob = next.blob;
-    inode.shown.merged = next.merged;
-    inode.shown.versions = next.versions;
-    inode.pages = PageCacheState::Old;
-    inode.created_ms = 0;
+    take_version(table.inode_mut(ino)?, &next, data, FollowMode::BetweenLocks);
     update_progress(table, ino, |progress| {
         progress.has_old_pages = true;
         progress.connections_at_lock = None;

@@ -4,15 +4,13 @@
 //! caches nothing, so one file can keep one inode as on a local disk.
 //! Threads: the volume's, under the table's lock.
 
-use cellfs_base::clock;
 use cellfs_base::id::FileId;
-use cellfs_model::merge::repository::layout::needs_new_inode;
 use cellfs_model::merge::visible::VisibleEntry;
-use cellfs_model::record::model::FileKind;
 
+use super::next_version::{FollowMode, may_take_version, take_version};
 use crate::history::paths::{names_from_root, place_in_state};
 use crate::history::view::View;
-use crate::inodes::inode::{InodeNumber, PageCacheState, ROOT_INO};
+use crate::inodes::inode::{InodeNumber, ROOT_INO};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::{Volume, VolumeResult};
 
@@ -44,24 +42,15 @@ pub(crate) fn refresh_content(
         })?;
     for &(_, ino, kind, blob) in &changed {
         let inode = table.inode(ino)?;
-        let is_file = inode.kind == FileKind::File && kind.posix_kind() == FileKind::File;
-        let name = inode.place.as_ref().map(|(_, name)| name.as_bytes());
-        let keeps_inode =
-            is_file && !name.is_some_and(needs_new_inode) && inode.local_index().is_none();
-        if keeps_inode && inode.shown.blob != blob && inode.passthrough.is_none() {
-            let shown = VisibleEntry {
-                kind,
-                blob,
-                ..inode.shown.clone()
-            };
-            let data = table.data_of(volume.cx(), &shown)?;
-            let inode = table.inode_mut(ino)?;
-            inode.data = data;
-            inode.shown = shown;
-            // The number stays, and the writer may have kept the length and the modification time.
-            inode.attr.ctime = inode.attr.ctime.max(clock::now_ns());
-            inode.pages = PageCacheState::Old;
-            inode.created_ms = 0;
+        let next = VisibleEntry {
+            kind,
+            blob,
+            ..inode.shown.clone()
+        };
+        let is_written = table.is_being_written(ino);
+        if may_take_version(inode, is_written, &next, FollowMode::Ordered) {
+            let data = table.data_of(volume.cx(), &next)?;
+            take_version(table.inode_mut(ino)?, &next, data, FollowMode::Ordered);
             stale.push(CacheInvalidation::Content { ino });
         }
     }
