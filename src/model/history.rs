@@ -47,7 +47,6 @@ pub mod restore;
 pub mod snapshot;
 mod spec;
 pub mod stores;
-pub mod syncthing;
 mod timeline;
 pub mod upload_marks;
 pub mod version;
@@ -142,7 +141,6 @@ struct HistoryCaches {
             std::collections::BTreeSet<cellfs_base::id::FileId>,
         )>,
     >,
-    syncthing_names: Mutex<Option<syncthing::SyncthingNames>>,
     listings: Mutex<snapshot::ListingCache>,
     copy_names: Mutex<LruCache<snapshot::ListingCacheKey, paging::CopyNames>>,
 }
@@ -179,7 +177,6 @@ impl VolumeHistory {
                 conflicts: Mutex::default(),
                 stores: Mutex::default(),
                 upload_marks: Mutex::default(),
-                syncthing_names: Mutex::default(),
                 listings: Mutex::default(),
                 copy_names: Mutex::new(LruCache::new(n(PAGED_DIRECTORIES_MAX))),
             }),
@@ -205,7 +202,7 @@ impl VolumeHistory {
     }
 
     /// Returns a record source over `objs` that uses the history's cache.
-    pub(crate) fn source<'a>(&'a self, objs: &'a dyn ObjectStore) -> RecordStore<'a> {
+    pub fn source<'a>(&'a self, objs: &'a dyn ObjectStore) -> RecordStore<'a> {
         RecordStore::new(objs, &self.caches.records)
     }
 

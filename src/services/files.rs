@@ -67,7 +67,8 @@ use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::thresholds::Thresholds;
 use cellfs_control::failure::CommandError;
-use cellfs_volume::fs::by_path::{PathStatus, names_past};
+use cellfs_programs::trash::past::names_past;
+use cellfs_volume::fs::by_path::PathStatus;
 
 use crate::levels::reports::LocateReport;
 

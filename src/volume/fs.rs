@@ -55,7 +55,6 @@ mod trash;
 mod watching;
 mod xattr;
 
-pub use crate::inodes::save_names::is_transient_path;
 pub use dir::ReaddirEntry;
 pub use errno::errno;
 pub use holes::SeekTarget;
@@ -79,6 +78,10 @@ struct FolderName<'a> {
 impl<'a> FolderName<'a> {
     fn new(dir: InodeNumber, name: &'a EntryName) -> Self {
         Self { dir, name }
+    }
+
+    fn key(self) -> (InodeNumber, EntryName) {
+        (self.dir, self.name.clone())
     }
 }
 
@@ -243,9 +246,10 @@ impl VolumeFs {
         }
     }
 
-    fn tenure_judge(&self) -> tenures::TenureJudge<'_> {
-        tenures::TenureJudge {
+    fn save_judge(&self) -> save::SaveJudge<'_> {
+        save::SaveJudge {
             volume: &self.volume,
+            owner: &self.owner,
             thread: self.thread,
         }
     }

@@ -31,7 +31,6 @@ pub mod overlay_file;
 mod overwritten_bytes;
 pub(crate) mod own_commits;
 pub(crate) mod peek;
-pub mod save_names;
 pub(crate) mod shared_table;
 pub mod size_holds;
 pub(crate) mod store_writers;

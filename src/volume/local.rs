@@ -14,7 +14,6 @@ mod files;
 mod leaving;
 mod names;
 mod staging;
-mod vacated;
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -25,6 +24,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
+use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
@@ -39,9 +39,9 @@ use cellfs_base::sync::{lock, read_lock, write_lock};
 use crate::VolumeResult;
 use crate::error::VolumeError;
 use crate::inodes::inode::InodeNumber;
+use crate::inodes::vacated::RecentNames;
 
 pub(crate) use self::staging::StagedFile;
-use self::vacated::VacatedLocalNames;
 
 /// The three top bits, set together only in the numbers of local inodes.
 const RANGE: InodeNumber = 7 << 61;
@@ -150,7 +150,7 @@ pub struct LocalTree {
     adopted: Arc<RwLock<HashSet<InodeNumber>>>,
     /// The number of files staged so far.
     staged: AtomicU64,
-    vacated: Mutex<VacatedLocalNames>,
+    vacated: Mutex<RecentNames<LocalName, (), Instant>>,
 }
 
 /// Passes an error of the stored tree on to the calling program.
@@ -277,7 +277,8 @@ impl LocalTree {
             table: Mutex::new(table),
             parents: RwLock::new(parents),
             staged: AtomicU64::new(0),
-            vacated: Mutex::default(),
+            // A name that was forgotten early would let a save replicate a local file.
+            vacated: Mutex::new(RecentNames::new(usize::MAX, Instant::now)),
         })
     }
 
@@ -293,7 +294,7 @@ impl LocalTree {
     }
 
     /// Locks the names that local files have just left. Take no other lock meanwhile.
-    pub(crate) fn vacated_names(&self) -> MutexGuard<'_, VacatedLocalNames> {
+    pub(crate) fn vacated_names(&self) -> MutexGuard<'_, RecentNames<LocalName, (), Instant>> {
         lock(&self.vacated)
     }
 

@@ -21,7 +21,7 @@ use cellfs_model::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapsh
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::model::{FileKind, XattrName};
 use cellfs_model::record::{RecordStore, git_commit};
-use cellfs_volume::fs::own_trash::TrashNames;
+use cellfs_programs::trash::TrashNames;
 use cellfs_volume::inodes::inode::InodeContent;
 use cellfs_volume::recovery::offline::OfflineVolume;
 use rustix::fs::FileType;

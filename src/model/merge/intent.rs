@@ -121,7 +121,7 @@ impl EntryTarget<'_> {
 
 impl VisibleEntry {
     /// Returns the place of the entry as the destination of an operation.
-    pub(crate) fn target(&self) -> EntryTarget<'_> {
+    pub fn target(&self) -> EntryTarget<'_> {
         EntryTarget {
             dirs: &self.parents,
             name: &self.name,

@@ -284,7 +284,7 @@ impl UnifiedDirCache {
 }
 
 /// Returns the sorted ids of the directories at `name`.
-pub(crate) fn dirs_at(
+pub fn dirs_at(
     src: RecordStore<'_>,
     state: &RecordState,
     parents: &[FileId],

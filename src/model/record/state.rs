@@ -107,7 +107,8 @@ impl Record {
     }
 
     /// Returns the dot of the visible location.
-    pub(crate) fn location_dot(&self) -> Option<Dot> {
+    #[must_use]
+    pub fn location_dot(&self) -> Option<Dot> {
         self.visible_location().map(|l| l.stamp.dot())
     }
 
@@ -118,7 +119,8 @@ impl Record {
     }
 
     /// Returns the dots of all locations, asserted or derived.
-    pub(crate) fn location_dots(&self) -> Vec<Dot> {
+    #[must_use]
+    pub fn location_dots(&self) -> Vec<Dot> {
         let locations = self.location.iter().chain(self.derived.location.as_deref());
         locations.map(|location| location.stamp.dot()).collect()
     }

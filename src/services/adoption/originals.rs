@@ -26,7 +26,7 @@ pub use cellfs_model::merge::databases::{SHARED_MEMORY, database_name, sidecar_n
 pub use cellfs_model::merge::repository::adopted::{
     IndexedFiles, is_operation_entry, is_state_entry,
 };
-pub use cellfs_volume::inodes::save_names::ADOPTION_PREFIX;
+pub use cellfs_programs::saves::names::ADOPTION_PREFIX;
 
 /// Deeper directories are not entered, because each level takes descriptors and stack.
 pub const DEPTH_MAX: usize = 512;

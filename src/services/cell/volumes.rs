@@ -40,6 +40,7 @@ use cellfs_base::kernel::RestartMethod;
 use cellfs_base::sync::{lock, read_lock, write_lock};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::VolumeHistory;
+use cellfs_programs::syncthing::SyncthingIndex;
 use cellfs_volume::committing::latest_rules::adopt_latest_rules;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::rules::attribute_scan::AttributeScanner;
@@ -107,6 +108,7 @@ pub(crate) struct VolumeTable {
     arrivals: Notify,
     large_file_indexes: Mutex<BTreeMap<VolumeName, Arc<LargeFileIndex>>>,
     histories: Mutex<BTreeMap<VolumeName, VolumeHistory>>,
+    syncthing_indexes: Mutex<BTreeMap<VolumeName, Arc<Mutex<SyncthingIndex>>>>,
     attribute_scanners: Mutex<BTreeMap<VolumeName, AttributeScanner>>,
 }
 
@@ -513,6 +515,7 @@ impl VolumeService {
     pub fn forget(&self, id: &VolumeName) {
         lock(&self.state.large_file_indexes).remove(id);
         lock(&self.state.histories).remove(id);
+        lock(&self.state.syncthing_indexes).remove(id);
         lock(&self.state.attribute_scanners).remove(id);
     }
 

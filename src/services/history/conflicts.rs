@@ -118,7 +118,7 @@ impl HistoryService {
             .take(CONFLICTS_MAX - out.len());
         out.extend(page.map(|c| with_current_names(c.clone(), &names)));
 
-        let mut syncthing_copies = history.list_syncthing_files(&now)?.conflict_copies;
+        let mut syncthing_copies = self.volumes.list_syncthing_files(&v, &now)?.conflict_copies;
         syncthing_copies.retain(below);
         let syncthing_total = syncthing_copies.len() as u64;
         syncthing_copies.truncate(if skip == 0 { CONFLICTS_MAX } else { 0 });

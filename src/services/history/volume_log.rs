@@ -14,10 +14,10 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::file::FileHistoryEvent;
 use cellfs_model::history::{HistoryError, VolumeHistory};
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::saves::names::ADOPTION_PREFIX;
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::history_tip;
-use cellfs_volume::inodes::save_names::ADOPTION_PREFIX;
 
 use super::commands::LogCommand;
 use super::reports::LogEntry;

@@ -17,12 +17,12 @@ use cellfs_model::merge::idle::{self, YieldChanges, YieldPlan};
 use cellfs_model::merge::intent::{IntentContext, TypedBlob};
 use cellfs_model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
 use cellfs_model::merge::similarity::{self, WriteMethod};
-use cellfs_model::merge::trash::TrashNamePlan;
 use cellfs_model::record::RecordResult;
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
 use cellfs_model::record::commit::{self, RecordCommit, has_seen};
 use cellfs_model::record::model::Record;
 use cellfs_model::record::model::{FileKind, FileLocation, FileVersion};
+use cellfs_programs::trash::name_plan::TrashNamePlan;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::commit::{CommitBatch, WriteBase};

@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use cellfs_base::id::Oid;
 use cellfs_model::record::commit_graph::CommitGraph;
 use cellfs_model::record::{RecordResult, git_commit};
+use cellfs_programs::saves::names::is_temporary_name;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::commits::{ANONYMOUS_MESSAGE, rewrite};
@@ -16,7 +17,6 @@ use super::generated;
 use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
 use super::tree::ExportFindings;
-use crate::inodes::save_names::is_temporary_name;
 
 /// The number of random characters at the end of the names of rsync's temporary files.
 const RANDOM_SUFFIX_LEN: usize = 6;

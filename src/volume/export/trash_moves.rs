@@ -5,8 +5,8 @@
 use std::collections::{HashMap, HashSet};
 
 use cellfs_base::id::Oid;
-use cellfs_model::merge::trash::{INFO_SUFFIX, is_trash};
 use cellfs_model::record::{RecordResult, git_tree};
+use cellfs_programs::trash::{INFO_SUFFIX, is_trash};
 use cellfs_storage::git::objects::ObjectStore;
 
 use super::listing::{self, TreeListing};

@@ -21,7 +21,6 @@ use serde::{Deserialize, Serialize};
 pub use self::change::{CLIENT_MODE_BITS, PathChange, PathEdit, WriteAttributes};
 pub use self::edit::{EditRequest, NewContent, edit};
 pub use self::group::EditQueue;
-pub use self::past::names_past;
 pub use self::read::{PathReader, PathStatus, PathVisibility};
 use cellfs_base::name::SNAPSHOT_DIR_NAME;
 use cellfs_base::path::VolumePath;

@@ -7,10 +7,11 @@ use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::limit::SYMLINK_BYTES_MAX;
 use cellfs_base::name::EntryName;
-use cellfs_model::merge::trash::trash_user;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::saves::names::is_generated_name;
+use cellfs_programs::trash::trash_user;
 
 use super::local_save::is_private_mode;
 use super::patches::{initial_fields, pending_version, set_fields, write_bytes};
@@ -21,7 +22,6 @@ use crate::inodes::inode::{
     ChildEntry, InodeAttr, InodeContent, InodeNumber, PageCacheState, SubdirCount, VolumeInode,
 };
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, memory, null_oid};
-use crate::inodes::save_names::is_generated_name;
 use crate::journal::JournalPatch;
 
 /// An entry to create.
@@ -140,17 +140,16 @@ impl VolumeFs {
             FileKind::Dir => self.own_trash().name_new_directory(dir, name, caller)?,
             _ => self.own_trash().require_stored(dir, name)?,
         };
+        let at = FolderName::new(dir, &name);
         self.check_name_writable(dir, &name)?;
         crate::committing::room::require_write_room(&self.volume, 0, 0)?;
-        if let Some(stat) = self.local_create(FolderName::new(dir, &name), new, caller)? {
+        if let Some(stat) = self.local_create(at, new, caller)? {
             return Ok(stat);
         }
 
-        self.await_ordered_directory(FolderName::new(dir, &name))?;
+        self.await_ordered_directory(at)?;
         let wait = match kind {
-            FileKind::File if !self.is_ordered(dir) => {
-                self.wait_reason(FolderName::new(dir, &name), mode)?
-            }
+            FileKind::File if !self.is_ordered(dir) => self.wait_reason(at, mode)?,
             _ => None,
         };
         let mut table = self.volume.lock();
@@ -186,15 +185,15 @@ impl VolumeFs {
             }
         }
 
-        // An editor may be recreating a file just renamed or removed. If so, keep the file's id.
+        // A program may be recreating a file just renamed or removed. If so, keep the file's id.
         let mut resumed = None;
         let lease = table.lease_at(dir, &name, kind);
         if kind == FileKind::File && lease.is_none() {
-            resumed =
-                self.find_resumable_file(&mut table, dir, &name, save::NameSuccessor::Created)?;
+            let judge = self.save_judge();
+            resumed = judge.find_resumable_file(&mut table, at, save::NameSuccessor::Created)?;
         }
 
-        let id = resumed.as_ref().map_or(id, |r| r.id);
+        let id = resumed.as_ref().map_or(id, |r| r.shown.id());
         let attr = attr_at(mode, uid, gid, now);
         let mut patches = match &resumed {
             Some(r) => r.creation_patches(),
@@ -207,8 +206,7 @@ impl VolumeFs {
             })],
         };
         patches.extend(set_fields(id, initial_fields(attr, &xattrs)));
-        let at = FolderName::new(dir, &name);
-        let continued = self.tenure_judge().judge_creation(&table, at);
+        let continued = self.save_judge().judge_creation(&table, at);
         let arrival = NameArrival {
             file: id,
             continued: continued.filter(|_| kind == FileKind::File),
@@ -237,7 +235,7 @@ impl VolumeFs {
             }
         }
         if let Some(r) = resumed {
-            save::resume(&mut table, ino, r)?;
+            save::resume(&mut table, ino, r, now)?;
         }
 
         let i = table.inode_mut(ino)?;
@@ -252,7 +250,7 @@ impl VolumeFs {
         }
 
         let stat = self.stat_of(table.inode(ino)?);
-        let notice = self.name_notice(&table, FolderName::new(dir, &name), None, Some(ino));
+        let notice = self.name_notice(&table, at, None, Some(ino));
         let entry = CacheInvalidation::Entry { dir, name };
         self.finish_change(table, notice.into_iter().chain([entry]));
         Ok(stat)

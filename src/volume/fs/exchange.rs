@@ -18,16 +18,9 @@ impl VolumeFs {
     /// Fails with `NotFound` if either name is missing, `Invalid` if the entries are nested,
     /// `ReadOnly`, or a journal error.
     pub fn exchange(&self, from: RawFolderName<'_>, to: RawFolderName<'_>) -> FsResult<()> {
-        let old = self.own_trash().require_stored(from.dir, from.name)?;
-        let new = self.own_trash().require_stored(to.dir, to.name)?;
+        let [old, new] = self.admit_names(from, to)?;
         let from = FolderName::new(from.dir, &old);
         let to = FolderName::new(to.dir, &new);
-
-        self.check_name_writable(from.dir, from.name)?;
-        self.check_name_writable(to.dir, to.name)?;
-        self.check_movable(from)?;
-        self.check_movable(to)?;
-        self.check_same_order(from.dir, to.dir)?;
         if self.local_rename(from, to, RenameFlags::EXCHANGE)? {
             return Ok(());
         }
@@ -57,7 +50,7 @@ impl VolumeFs {
         ] {
             let is_younger = table.inode(moved)?.created_ms > table.inode(replaced)?.created_ms;
             let continued = self
-                .tenure_judge()
+                .save_judge()
                 .judge_rename(&table, moved, at, Some(replaced));
             let arrival = NameArrival {
                 file: new_id.unwrap_or(table.inode(moved)?.id()),

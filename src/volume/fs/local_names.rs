@@ -2,7 +2,7 @@
 //!
 //! A name is local if its directory is local, if a local entry has the name already, or if the name
 //! is new and a `.cellfsignore` matches or a local file has just left it.
-//! An editor's swap file and backup follow their document,
+//! The companion files of a save follow their document,
 //! the logs of SQLite, LevelDB and DuckDB follow their database, and git's [lock files](super::git_locks) are always local.
 //! Only a save ([`super::local_save`], [`super::shared_save`]) moves an entry to the other side. Any
 //! other operation that would need that fails with `EXDEV`, as between two disks.
@@ -11,12 +11,12 @@
 
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirEntryExt;
-use std::time::Instant;
 
 use cellfs_base::name::EntryName;
 use cellfs_model::merge::databases;
 use cellfs_model::merge::stores::formats::{LogOwner, is_log_directory, owner_of_log};
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::saves::names::{companion_originals, is_backup_name, is_rotated_name};
 use rustix::fs::RenameFlags;
 
 use super::create::NewFolderEntry;
@@ -30,7 +30,6 @@ use crate::error::VolumeError;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::CacheInvalidation;
-use crate::inodes::save_names::companion_originals;
 use crate::local::{
     LocalName, LocalParent, NewLocalEntry, is_local_inode, local_error, local_inode_number,
 };
@@ -84,11 +83,11 @@ impl VolumeFs {
     /// Returns whether a name is free, and a local file that no rule names has just left it.
     pub(super) fn is_vacated_local_name(&self, at: FolderName<'_>) -> FsResult<bool> {
         let local = self.volume.local();
-        if local.vacated_names().is_empty() {
+        if !local.vacated_names().sweep() {
             return Ok(false);
         }
         let name = self.new_local_name(at)?;
-        let is_vacated = local.vacated_names().contains(&name, Instant::now());
+        let is_vacated = local.vacated_names().find(&name).is_some();
         Ok(is_vacated && self.replicated_kind(at)?.is_none())
     }
 
@@ -106,10 +105,7 @@ impl VolumeFs {
         if !is_decided().unwrap_or(false)
             && let Ok(name) = self.new_local_name(at)
         {
-            self.volume
-                .local()
-                .vacated_names()
-                .insert(name, Instant::now());
+            self.volume.local().vacated_names().note(name, Some(()));
         }
     }
 
@@ -287,7 +283,9 @@ impl VolumeFs {
             None => return Ok(None),
         };
         if kind == FileKind::File
-            && self.follows_shared_backup(at, save::NameSuccessor::Created)?
+            && self
+                .save_judge()
+                .follows_shared_backup(at, save::NameSuccessor::Created)?
             && self.local_name(at)?.is_none()
         {
             return Ok(None);
@@ -399,7 +397,7 @@ impl VolumeFs {
         let new = to.name.as_bytes();
         let is_backup = !is_dir
             && from.dir == to.dir
-            && (save::is_backup_name(old, new) || save::is_rotated_name(old, new));
+            && (is_backup_name(old, new) || is_rotated_name(old, new));
         let is_trashed = || self.trash_crossing(from.dir, to.dir) == Some(TrashCrossing::Entering);
         let target = match self.ignored_name(to, EntryClass::from_is_dir(is_dir))? {
             Some(target) => target,

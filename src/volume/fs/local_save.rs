@@ -13,9 +13,11 @@ use std::time::Instant;
 use cellfs_base::clock;
 use cellfs_base::name::EntryName;
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::saves::names::{is_backup_name, is_temporary_name, temporary_originals};
 use rustix::fs::RenameFlags;
 
 use super::errno::busy;
+use super::shared_save::discard_inode;
 use super::{FolderName, FsResult, VolumeFs, save, stale_entry};
 use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
@@ -23,7 +25,6 @@ use crate::error::VolumeError;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{InodeAttr, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, FIRST_FRESH};
-use crate::inodes::save_names::{is_temporary_name, temporary_originals};
 use crate::inodes::waiting::WaitReason;
 use crate::local::{AdoptedInode, LocalName, StagedFile, local_error};
 
@@ -147,16 +148,15 @@ impl VolumeFs {
         let age_ms = clock::now_ms().saturating_sub(inode.created_ms);
         let is_waiting = table.waiting.contains(ino);
         let is_temporary =
-            is_waiting || age_ms <= save::TEMP_FILE_AGE_MS_MAX && is_temporary_name(old);
+            is_waiting || save::candidate_of(inode).is_young && is_temporary_name(old);
         let is_recent = age_ms <= MOMENT_MS && inode.created_ms > table.waiting.last_flush_ms;
         drop(table);
+        let successor = save::NameSuccessor::Renamed(ino);
         let target = match self.local_name(to)? {
             // The backup of a replicated document must not take the document's identity away.
-            Some(_) if !is_waiting && new.starts_with(old) && save::is_backup_name(old, new) => {
-                None
-            }
+            Some(_) if !is_waiting && new.starts_with(old) && is_backup_name(old, new) => None,
             Some(name) if is_temporary || self.volume.local().peek(&name)?.is_some() => Some(name),
-            None if self.follows_shared_backup(to, save::NameSuccessor::Renamed(ino))? => None,
+            None if self.save_judge().follows_shared_backup(to, successor)? => None,
             None if (is_temporary || is_recent) && self.replicated_kind(to)?.is_none() => {
                 self.ignored_name(to, EntryClass::NonDirectory)?
             }
@@ -200,7 +200,6 @@ impl VolumeFs {
         target: &LocalName,
         flags: RenameFlags,
     ) -> FsResult<bool> {
-        let FolderName { dir, name } = at;
         let mut table = self.lock_for_name_change(|_| Ok(vec![ino]))?;
         if self.resolve_as_primary(&mut table, at)? != Some(ino) {
             return Err(VolumeError::Stale);
@@ -231,7 +230,6 @@ impl VolumeFs {
             ..stat.attr
         };
         staged.set_attributes(&attr).map_err(local_error)?;
-        let id = inode.id();
         let adopted = AdoptedInode {
             ino,
             lookups: inode.lookups,
@@ -243,10 +241,8 @@ impl VolumeFs {
             Ok(Some(adopted))
         })?;
         // The next temporary file of this name is a new file.
-        table.vacated.pop(&(dir, name.clone()));
-        table.inodes.remove(&ino);
-        table.uncommitted.discard_inode(ino);
-        table.by_id.remove(&id);
+        table.vacated.take(&at.key());
+        discard_inode(&mut table, ino);
         table.waiting.end(ino);
         drop(table);
         if let Some(ino) = replaced {

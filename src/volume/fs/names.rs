@@ -12,14 +12,14 @@ use cellfs_model::merge::visible;
 use cellfs_model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
 use cellfs_model::record::model::{FileKind, FileLocation};
+use cellfs_programs::saves::names::ADOPTION_PREFIX;
 
 use super::patches::{FileDots, from_changes, mark_copy};
-use super::{FolderName, FsResult, VolumeFs, link, save, stale_entry};
+use super::{FolderName, FsResult, VolumeFs, link, stale_entry};
 use crate::error::VolumeError;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{ChildEntry, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
-use crate::inodes::save_names::ADOPTION_PREFIX;
 
 /// How `rename` treats an existing destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,8 +135,8 @@ impl VolumeFs {
         let now = clock::now_ns();
         let entry = self.log_name_change(table, from_changes(changes), &[dir], now)?;
         let notice = self.name_notice(table, at, Some(ino), None);
-        save::note_vacated_name(&self.volume, table, ino, at, None);
-        self.tenure_judge().note_departure(table, ino, at, None);
+        self.save_judge().note_vacated_name(table, ino, at, None);
+        self.save_judge().note_departure(table, ino, at, None);
         table.set_child(dir, name.clone(), ChildEntry::Absent { since: entry });
         table.mark_removed(ino, now);
         if let Some(successor) = successor {

@@ -1,7 +1,7 @@
 //! Shows the trash of the node's own user under that user's id, which can differ on each machine.
 //!
-//! The volume stores that trash as `.Trash-0` without a fixed owner, which is how root's node makes it. The folder of
-//! the user 1000 shows it as `.Trash-1000`. The same holds for `.Trash/0`. Records and merges know only the stored name.
+//! The volume stores that trash under root's name for it and without a fixed owner, which is how root's node makes it.
+//! Records and merges know only the stored name; see [`TrashNames`].
 //!
 //! Invariant: an entry that really has the shown name keeps it, and a trash with a fixed owner keeps its own name.
 //! Threads: any, without the lock of the inode table.
@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::merge::trash::trash_user;
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::trash::{TrashNames, find_trash_depth};
 
 use super::{CallerCredentials, FolderName, FsResult, ReaddirEntry, VolumeFs};
 use crate::Volume;
@@ -20,76 +20,37 @@ use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{InodeNumber, ROOT_INO};
 use crate::inodes::inode_table::InodeTable;
 
-/// The directory in which each user can have a trash.
-const SHARED_TRASH: &[u8] = b".Trash";
-
-/// The two names of the own trash in one directory.
-#[derive(Debug)]
-pub struct TrashNames {
-    /// The name in the volume.
-    pub stored: EntryName,
-    /// The name that the user's programs look for.
-    pub shown: EntryName,
-}
-
-impl TrashNames {
-    /// Returns the names for the user `uid` in the directory at `dir`, if a trash can be there and the names differ.
-    #[must_use]
-    pub fn new(dir: &[u8], uid: u32) -> Option<Self> {
-        let prefix = match dir {
-            _ if uid == 0 => return None,
-            b"" => ".Trash-",
-            SHARED_TRASH => "",
-            _ => return None,
-        };
-        Some(Self {
-            stored: EntryName::new(format!("{prefix}0")).ok()?,
-            shown: EntryName::new(format!("{prefix}{uid}")).ok()?,
-        })
-    }
-}
-
 /// Translates between the names of the own trash in one mount.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub struct OwnTrash<'a>(pub(super) &'a VolumeFs);
-
-impl std::fmt::Debug for OwnTrash<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("OwnTrash").finish_non_exhaustive()
-    }
-}
 
 /// Returns the path in the volume for a path from the top of one of this node's folders.
 ///
 /// # Errors
 /// Fails on an object store error.
 pub fn to_stored_path(volume: &Arc<Volume>, path: &VolumePath) -> FsResult<VolumePath> {
-    if !path.as_bytes().starts_with(SHARED_TRASH) {
+    let mut names = path.names();
+    let Some(depth) = find_trash_depth(&names) else {
         return Ok(path.clone());
-    }
+    };
     let owner = CallerCredentials {
         uid: rustix::process::geteuid().as_raw(),
         ..CallerCredentials::default()
     };
     let fs = VolumeFs::new(volume.clone(), 0, owner).into_read_only();
 
-    let mut names = path.names();
-    let is_shared = names[0].as_bytes() == SHARED_TRASH;
-    let shared = is_shared
-        .then(|| fs.lookup(ROOT_INO, SHARED_TRASH))
-        .transpose()?
-        .flatten();
-    let dir = shared.map_or(ROOT_INO, |stat| stat.ino);
-    let found = fs.own_trash().find_shown(dir);
-    if let Some(stat) = shared {
-        fs.forget(stat.ino, 1);
+    let above = (depth > 0).then(|| fs.lookup(ROOT_INO, names[0].as_bytes()));
+    let dir = match above.transpose()? {
+        Some(Some(stat)) => stat.ino,
+        Some(None) => return Ok(path.clone()),
+        None => ROOT_INO,
+    };
+    let stored = fs.own_trash().to_stored(dir, names[depth].as_bytes());
+    if depth > 0 {
+        fs.forget(dir, 1);
     }
-
-    if let Some(trash) = found?
-        && let Some(name) = names.get_mut(usize::from(shared.is_some()))
-        && *name == trash.shown
-    {
-        *name = trash.stored;
+    if let Some(stored) = stored? {
+        names[depth] = stored;
     }
     Ok(VolumePath::from_names(&names))
 }
@@ -108,9 +69,7 @@ impl OwnTrash<'_> {
 
     /// Returns whether a name can be one of the two. It spares all other names the lock.
     fn may_concern(self, dir: InodeNumber, name: &[u8]) -> bool {
-        let parent: &[u8] = if dir == ROOT_INO { b"" } else { SHARED_TRASH };
-        let uid = self.0.owner.uid;
-        uid != 0 && trash_user(name, parent).is_some_and(|user| user == 0 || user == uid)
+        TrashNames::may_include(name, dir == ROOT_INO, self.0.owner.uid)
     }
 
     /// Returns whether one of the names is a local path, or would become one.

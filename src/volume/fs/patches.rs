@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::VersionRef;
@@ -10,7 +11,7 @@ use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordC
 use cellfs_model::record::model::XattrName;
 
 use super::{FsResult, VolumeFs};
-use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber};
+use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::journal::JournalPatch;
 
@@ -64,6 +65,24 @@ pub(super) fn initial_fields(attr: InodeAttr, xattrs: &BTreeMap<XattrName, Vec<u
     fields.extend(attr.gid.map(Field::SetGid));
     fields.extend(Field::diff_xattrs(&BTreeMap::new(), xattrs));
     fields
+}
+
+/// Returns the changes that create a file with the content and the attributes of an inode.
+pub(super) fn recreation(
+    inode: &VolumeInode,
+    id: FileId,
+    parent: FileId,
+    name: &EntryName,
+) -> impl Iterator<Item = RecordChange> + use<> {
+    let creation = RecordChange::Create {
+        id,
+        parent,
+        name: name.clone(),
+        kind: inode.shown.kind,
+        blob: inode.shown.blob,
+    };
+    let fields = initial_fields(inode.attr, &inode.shown.xattrs).into_iter();
+    std::iter::once(creation).chain(fields.map(move |field| RecordChange::Field { id, field }))
 }
 
 pub(super) fn set_xattr(name: &[u8], value: Option<Vec<u8>>) -> Field {

@@ -7,8 +7,11 @@ use std::time::Instant;
 
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
+use cellfs_base::name::EntryName;
 use cellfs_model::merge::visible::VisibleEntry;
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::saves::SaveStart;
+use cellfs_programs::saves::names::{is_backup_name, is_temporary_name};
 use rustix::fs::RenameFlags;
 
 use super::local_save::RULE_FILES;
@@ -22,7 +25,6 @@ use crate::Volume;
 use crate::error::VolumeError;
 use crate::inodes::inode::{ChildEntry, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
-use crate::inodes::save_names::is_temporary_name;
 use crate::journal::JournalPatch;
 
 /// What the new name showed when the request arrived, before any wait for a commit.
@@ -46,7 +48,7 @@ pub(super) struct RenameOperands<'a> {
 
 /// What a rename means for the identity of the moved file.
 enum RenameEffect {
-    /// An editor's save: the moved inode continues `file`, as a version written over `over`.
+    /// A save: the moved inode continues `file`, as a version written over `over`.
     Save {
         file: InodeNumber,
         over: Box<VisibleEntry>,
@@ -68,16 +70,9 @@ impl VolumeFs {
         to: RawFolderName<'_>,
         mode: RenameMode,
     ) -> FsResult<()> {
-        let old = self.own_trash().require_stored(from.dir, from.name)?;
-        let new = self.own_trash().require_stored(to.dir, to.name)?;
+        let [old, new] = self.admit_names(from, to)?;
         let from = FolderName::new(from.dir, &old);
         let to = FolderName::new(to.dir, &new);
-
-        self.check_name_writable(from.dir, from.name)?;
-        self.check_name_writable(to.dir, to.name)?;
-        self.check_movable(from)?;
-        self.check_movable(to)?;
-        self.check_same_order(from.dir, to.dir)?;
         let flags = match mode {
             RenameMode::Replace => RenameFlags::empty(),
             RenameMode::NoReplace => RenameFlags::NOREPLACE,
@@ -89,13 +84,8 @@ impl VolumeFs {
         let seen = self.target_at_request(to)?;
         let source = self.resolve(from)?;
         let crossing = self.trash_crossing(from.dir, to.dir);
-        if crossing.is_some() {
-            let _the_rename_works_without = self.commit_before_crossing(from);
-        } else if let Some(ino) =
-            source.filter(|_| save::may_be_backup_name(old.as_bytes(), new.as_bytes()))
-        {
-            let _the_rename_works_without = self.commit_before_backup(ino);
-        }
+        let _the_rename_works_without = self.commit_before_rename(from, to, source, crossing);
+
         let mut table = self.lock_names(&[to, from])?;
         let moved = self.require_as_primary(&mut table, from)?;
         let op = self.find_operands(&mut table, [from, to], moved, mode, &seen)?;
@@ -104,14 +94,9 @@ impl VolumeFs {
         }
         self.check_rename(&table, &op, mode)?;
 
-        // A file that returns from the trash over another file replaces that file in the usual way.
-        let is_entering = crossing == Some(TrashCrossing::Entering);
-        if let Some(crossing) = crossing.filter(|_| is_entering || op.target.is_none())
-            && let Err(error) = self.renew_identities(&mut table, from, crossing)
-        {
-            tracing::warn!(%error, "a move to or from the trash counts as a plain move");
+        if let Some(crossing) = crossing {
+            self.renew_identities(&mut table, from, crossing, op.target);
         }
-
         let now = clock::now_ns();
         let notices = self.perform_rename(&mut table, &op, seen, Vec::new(), now)?;
         if from.dir != to.dir
@@ -123,6 +108,39 @@ impl VolumeFs {
         let is_outdated = source != Some(moved);
         self.names_changed(table, [from, to], notices, now, is_outdated);
         Ok(())
+    }
+
+    /// Returns the stored forms of two names, if both may change and an entry may move between them.
+    pub(super) fn admit_names(
+        &self,
+        from: RawFolderName<'_>,
+        to: RawFolderName<'_>,
+    ) -> FsResult<[EntryName; 2]> {
+        let old = self.own_trash().require_stored(from.dir, from.name)?;
+        let new = self.own_trash().require_stored(to.dir, to.name)?;
+        self.check_name_writable(from.dir, &old)?;
+        self.check_name_writable(to.dir, &new)?;
+        self.check_movable(FolderName::new(from.dir, &old))?;
+        self.check_movable(FolderName::new(to.dir, &new))?;
+        self.check_same_order(from.dir, to.dir)?;
+        Ok([old, new])
+    }
+
+    /// Commits the moved entry if it is about to get another id, which only a committed file can.
+    fn commit_before_rename(
+        &self,
+        from: FolderName<'_>,
+        to: FolderName<'_>,
+        source: Option<InodeNumber>,
+        crossing: Option<TrashCrossing>,
+    ) -> FsResult<()> {
+        match source {
+            _ if crossing.is_some() => self.commit_before_crossing(from),
+            Some(ino) if SaveStart::of(from.name, Some(to.name)).is_some() => {
+                self.save_judge().commit_before_backup(ino)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Journals a checked rename in one entry with `patches`, and updates the table. Returns the
@@ -137,11 +155,11 @@ impl VolumeFs {
     ) -> FsResult<[Option<CacheInvalidation>; 2]> {
         let (effect, planned) = self.plan_rename(table, op, seen)?;
         patches.extend(planned);
-        let judge = self.tenure_judge();
+        let judge = self.save_judge();
         // A save over a file leaves that file's location, and so its tenure, as it is.
         let placed = match &effect {
             RenameEffect::Save { .. } => None,
-            RenameEffect::Resume(resumed) => Some(resumed.id),
+            RenameEffect::Resume(resumed) => Some(resumed.shown.id()),
             RenameEffect::Move { new_id } => new_id.or(Some(table.inode(op.moved)?.id())),
         };
         let arrival = placed.map(|file| NameArrival {
@@ -195,7 +213,7 @@ impl VolumeFs {
         // Local writes keep the inode, so a new inode means another file or a remote version. A
         // directory has no content to lose, and a save is merged with a remote version.
         let is_unseen = |t: &VolumeInode| {
-            let is_saved_over = |id| id == t.id() && save::is_editor_save(table, moved, t.ino);
+            let is_saved_over = |id| id == t.id() && save::is_save_over(table, moved, t.ino);
             t.kind != FileKind::Dir
                 && seen
                     .file
@@ -228,9 +246,9 @@ impl VolumeFs {
 
         let limits = self.volume.limits();
         limits.check_move(table, table.inode(op.moved)?)?;
-        // An editor would go on to write a new file under the old name.
+        // The program would go on to write a new file under the old name.
         if limits.current().is_protected
-            && save::is_backup_name(op.from.name.as_bytes(), op.to.name.as_bytes())
+            && is_backup_name(op.from.name.as_bytes(), op.to.name.as_bytes())
         {
             limits.require_unprotected(op.from.name)?;
         }
@@ -264,11 +282,11 @@ impl VolumeFs {
             };
             let mut patches = from_changes(self.drop_changes(table, op.moved)?);
             patches.extend(resumed.patches.iter().cloned());
-            patches.extend(self.save_patches(table, op.moved, old)?);
+            patches.extend(self.save_judge().save_patches(table, op.moved, old)?);
             return Ok((RenameEffect::Resume(Box::new(resumed)), patches));
         }
 
-        let is_save = |t: &InodeNumber| save::is_editor_save(table, op.moved, *t);
+        let is_save = |t: &InodeNumber| save::is_save_over(table, op.moved, *t);
         let Some(file) = op.target.filter(is_save) else {
             let changes = self.move_changes(table, op.moved, op.target, op.to)?;
             let new_id = created_file_id(&changes);
@@ -283,7 +301,7 @@ impl VolumeFs {
             is_dirty: table.is_dirty(file),
         };
         let mut patches = from_changes(self.drop_changes(table, op.moved)?);
-        patches.extend(self.save_patches(table, op.moved, old)?);
+        patches.extend(self.save_judge().save_patches(table, op.moved, old)?);
         // Further passthrough writes to the replaced inode are discarded.
         patches.extend(Volume::take_unbind_patch(table, file));
         Ok((RenameEffect::Save { file, over }, patches))
@@ -304,12 +322,9 @@ impl VolumeFs {
         if !is_free || may_stay_local || moved.lease.is_some() {
             return Ok(None);
         }
-        self.find_resumable_file(
-            table,
-            op.to.dir,
-            op.to.name,
-            NameSuccessor::Renamed(op.moved),
-        )
+        let successor = NameSuccessor::Renamed(op.moved);
+        self.save_judge()
+            .find_resumable_file(table, op.to, successor)
     }
 
     fn apply_rename(
@@ -347,13 +362,14 @@ impl VolumeFs {
             RenameEffect::Save { file, over } => save::take_over(table, ino, file, *over, now)?,
             RenameEffect::Resume(resumed) => {
                 table.mark_moved(ino, to, new.clone(), now);
-                save::resume_by_rename(table, ino, *resumed, now)?;
+                save::resume(table, ino, *resumed, now)?;
             }
             RenameEffect::Move { new_id } => {
                 if let Some(target) = op.target {
                     table.mark_removed(target, now);
                 }
-                save::note_vacated_name(&self.volume, table, ino, op.from, Some(op.to));
+                self.save_judge()
+                    .note_vacated_name(table, ino, op.from, Some(op.to));
                 table.mark_moved(ino, to, new.clone(), now);
                 if let Some(id) = new_id {
                     save::split_off_file(table, ino, id)?;
@@ -375,7 +391,7 @@ impl VolumeFs {
 }
 
 /// Returns the version that a save replaces. A version committed during the wait is not replaced,
-/// because the editor has not seen it: the two versions are merged.
+/// because the program has not seen it: the two versions are merged.
 fn version_saved_over(
     table: &mut InodeTable,
     file: InodeNumber,

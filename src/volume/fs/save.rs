@@ -1,5 +1,4 @@
-//! Recognizes editor saves: renaming a temporary file over the original, or renaming or removing
-//! the original and then creating a new file under the same name, or renaming a temporary file to it.
+//! Continues a file when [`cellfs_programs::saves`] recognizes a save through a mount.
 //!
 //! A saved file keeps the original id, so concurrent remote edits merge as with an in-place write.
 //! The new inode takes over the id, and later writes through the inode go to the original file. A
@@ -11,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bstr::ByteSlice;
 use cellfs_base::clock;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
@@ -19,12 +17,13 @@ use cellfs_base::name::EntryName;
 use cellfs_model::merge::intent;
 use cellfs_model::merge::similarity::is_text;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
-use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT};
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::saves::{SaveCandidate, SaveStart};
 
 use super::owners::changed_id;
-use super::patches::{initial_fields, pending_version, replace_content, set_fields};
-use super::{FolderName, FsResult, VolumeFs};
+use super::patches::{pending_version, recreation, replace_content, set_fields};
+use super::{CallerCredentials, FolderName, FsResult};
 use crate::Volume;
 use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
@@ -32,146 +31,48 @@ use crate::committing::prehash::PREHASH_BYTES_MIN;
 use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
-use crate::inodes::save_names::{is_temporary_name, is_unfinished_name};
 use crate::inodes::vacated::{FormerFile, VacatedName};
 use crate::journal::JournalPatch;
 
-/// Maximum age of a file that counts as an editor's temporary file.
-pub(super) const TEMP_FILE_AGE_MS_MAX: u64 = 60_000;
-
 /// A removed file above this length is not merged, so continuing its identity gains nothing.
 const MERGEABLE_BYTES_MAX: u64 = 1 << 20;
-/// Words that editors and tools add to the name of a backup.
-const BACKUP_WORDS: [&str; 9] = [
-    "bak", "backup", "old", "orig", "original", "save", "swp", "temp", "tmp",
-];
 
-/// Returns whether `to` is `name` with the mark of a backup. The same name in another directory, a
-/// rotated log and a name with a date are all the document's new name.
-pub(super) fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
-    // Syncthing puts its mark before the extension.
-    let stem = name.rsplit_once_str(".").map_or(name, |(stem, _)| stem);
-    if to
-        .strip_prefix(stem)
-        .is_some_and(|rest| rest.starts_with(b".sync-conflict-"))
-    {
-        return true;
-    }
-
-    let Some(start) = to.find(name) else {
-        return false;
-    };
-    let (prefix, rest) = to.split_at(start);
-    let suffix = rest.strip_prefix(name).unwrap_or(rest);
-    let is_backup_word = |word: &[u8]| {
-        BACKUP_WORDS
-            .iter()
-            .any(|w| word.eq_ignore_ascii_case(w.as_bytes()))
-    };
-    let mut words = suffix.split(|byte| !byte.is_ascii_alphabetic());
-    matches!(prefix.first(), Some(b'.' | b'#' | b'~'))
-        || suffix.contains(&b'~')
-        || words.any(is_backup_word)
-}
-
-/// Returns whether a rename only gives a name a number or a date, or changes them, as the rotation of a log does.
-pub(super) fn is_rotated_name(name: &[u8], to: &[u8]) -> bool {
-    let is_separator = |letter| matches!(letter, '.' | '-' | '_');
-    let is_of_suffix = |letter: char| letter.is_ascii_digit() || is_separator(letter);
-    let stem = name.trim_end_with(is_of_suffix);
-    let has_suffix = match to.strip_prefix(stem) {
-        Some([first, .., last]) => is_separator(char::from(*first)) && last.is_ascii_digit(),
-        _ => false,
-    };
-    // A temporary file often has the final name and a process id.
-    has_suffix && to.trim_end_with(is_of_suffix) == stem && !name.starts_with(to)
-}
-
-/// Returns whether `to` may be a backup of `name`. Office programs draw a temporary name, and Blender appends a digit.
-/// Such a name counts only if a temporary file that existed already takes the place of the document.
-pub(super) fn may_be_backup_name(name: &[u8], to: &[u8]) -> bool {
-    is_backup_name(name, to)
-        || is_temporary_name(to)
-        || matches!(to.strip_prefix(name), Some([b'0'..=b'9']))
+/// Decides whether the name changes of one request continue a file, and [its tenure](super::tenures).
+#[derive(Clone, Copy)]
+pub(super) struct SaveJudge<'a> {
+    pub(super) volume: &'a Volume,
+    /// The owner of the mount.
+    pub(super) owner: &'a CallerCredentials,
+    /// The thread that has sent the request, or 0.
+    pub(super) thread: u32,
 }
 
 pub(super) fn is_plain(i: &VolumeInode) -> bool {
     intent::is_plain_file(&i.shown) && !i.has_other_names() && !i.removed
 }
 
-/// A file whose rename may be the last step of a save. The same rules hold for mounts and for other clients.
-pub(super) struct SaveCandidate<'a> {
-    pub(super) name: &'a [u8],
-    /// Whether the file was created within [`TEMP_FILE_AGE_MS_MAX`].
-    pub(super) is_young: bool,
+/// An uncommitted new file cannot have remote edits, so its id is not worth keeping.
+fn has_version(i: &VolumeInode) -> bool {
+    !i.is_new && i.shown.versions.iter().all(|v| v.content != PENDING_DOT)
 }
 
-impl<'a> SaveCandidate<'a> {
-    pub(super) fn of(inode: &'a VolumeInode) -> Self {
-        let age_ms = clock::now_ms().saturating_sub(inode.created_ms);
-        Self {
-            name: inode.shown.name.as_bytes(),
-            is_young: inode.created_ms > 0 && age_ms <= TEMP_FILE_AGE_MS_MAX,
-        }
-    }
-
-    /// Returns whether the file is named as the next version of the file `name`. An old file must have the
-    /// name as a part of its own, not only the same letters.
-    fn is_named_after(&self, name: &EntryName) -> bool {
-        let own = self.name;
-        let name = name.as_bytes();
-        let is_delimited = |start: usize| {
-            let before = own[..start].last();
-            let mut neighbours = before.into_iter().chain(own.get(start + name.len()));
-            own != name && !neighbours.any(u8::is_ascii_alphanumeric)
-        };
-        own.find_iter(name)
-            .any(|start| self.is_young || is_delimited(start))
-    }
-
-    /// Returns whether renaming the file to `name` saves the file that was just removed there, or moved to `backup`.
-    /// `existed` says whether the candidate existed at that moment.
-    pub(super) fn saves_after(
-        &self,
-        name: &EntryName,
-        backup: Option<&EntryName>,
-        existed: bool,
-    ) -> bool {
-        let was_prepared = existed && self.is_named_after(name);
-        match backup {
-            None => was_prepared,
-            Some(to) if is_backup_name(name.as_bytes(), to.as_bytes()) => {
-                was_prepared || self.is_young
-            }
-            Some(_) => existed && self.is_young && is_unfinished_name(self.name),
-        }
-    }
-
-    /// Returns whether renaming the file over the file `name` saves that one.
-    pub(super) fn saves_over(&self, name: &EntryName) -> bool {
-        // A new document that replaces its earlier backup is about to be saved itself.
-        let becomes_backup = name.as_bytes().starts_with(self.name)
-            && may_be_backup_name(self.name, name.as_bytes());
-        let is_temporary =
-            self.is_young || self.is_named_after(name) && is_temporary_name(self.name);
-        is_temporary && !becomes_backup && !is_rotated_name(self.name, name.as_bytes())
-    }
+pub(super) fn candidate_of(inode: &VolumeInode) -> SaveCandidate<'_> {
+    let age_ms = clock::now_ms().saturating_sub(inode.created_ms);
+    SaveCandidate::new(&inode.shown.name, (inode.created_ms > 0).then_some(age_ms))
 }
 
-/// Returns whether renaming `new` over `old` is an editor save.
-pub(super) fn is_editor_save(table: &InodeTable, new: InodeNumber, old: InodeNumber) -> bool {
+/// Returns whether renaming `new` over `old` saves `old`.
+pub(super) fn is_save_over(table: &InodeTable, new: InodeNumber, old: InodeNumber) -> bool {
     let (Some(n), Some(o)) = (table.inodes.get(&new), table.inodes.get(&old)) else {
         return false;
     };
-    // An uncommitted new file cannot have remote edits, so the id is not worth keeping.
-    let known = !o.is_new && o.shown.versions.iter().all(|v| v.content != PENDING_DOT);
     let large = matches!(n.data, InodeContent::Blob { len, chunked, .. } if chunked || len > SMALL_FILE_BYTES_MAX);
     // In an ordered directory nothing is merged, and other nodes must see a new file.
     o.lease.is_none()
         && is_plain(n)
         && is_plain(o)
-        && SaveCandidate::of(n).saves_over(&o.shown.name)
-        && known
+        && candidate_of(n).saves_over(&o.shown.name)
+        && has_version(o)
         && !(large && table.is_dirty(o.ino))
 }
 
@@ -196,7 +97,7 @@ pub(super) struct SavedOverFile<'a> {
     pub(super) is_dirty: bool,
 }
 
-impl VolumeFs {
+impl SaveJudge<'_> {
     /// Returns the patches that write the content and attributes of `new` to `old`.
     pub(super) fn save_patches(
         &self,
@@ -306,8 +207,6 @@ fn continue_file(
 /// A plan to continue a file that recently vacated a name, instead of creating a new file.
 #[derive(Debug, Clone)]
 pub(super) struct ResumedFile {
-    /// The file.
-    pub(super) id: FileId,
     /// The file's last view entry.
     pub(super) shown: VisibleEntry,
     pub(super) attr: InodeAttr,
@@ -320,15 +219,16 @@ pub(super) struct ResumedFile {
 impl ResumedFile {
     /// Returns the patches that make the file an empty one without extended attributes.
     pub(super) fn creation_patches(&self) -> Vec<JournalPatch> {
+        let id = self.shown.id();
         let mut patches = self.patches.clone();
         patches.push(JournalPatch::Open {
-            id: self.id,
+            id,
             base: self.shown.versions.iter().map(|v| v.content).collect(),
             kind: FileKind::File,
             blob: null_oid(),
         });
         let ended = Field::diff_xattrs(&self.shown.xattrs, &BTreeMap::new());
-        patches.extend(set_fields(self.id, ended));
+        patches.extend(set_fields(id, ended));
         patches
     }
 }
@@ -340,42 +240,38 @@ pub(super) enum NameSuccessor {
     Renamed(InodeNumber),
 }
 
-/// Remembers that a file is vacating a name, by an unlink or a rename to `to`.
-pub(super) fn note_vacated_name(
-    volume: &Volume,
-    table: &mut InodeTable,
-    ino: InodeNumber,
-    at: FolderName<'_>,
-    to: Option<FolderName<'_>>,
-) {
-    let Some(i) = table.inodes.get(&ino) else {
-        return;
-    };
-    // A backup needs the stored content. A removed file needs only a version to build on.
-    let is_committed = !table.uncommitted.is_touched(ino) && !table.is_dirty(ino);
-    let has_version = !i.is_new && i.shown.versions.iter().all(|v| v.content != PENDING_DOT);
-    let known = has_version && (is_committed || to.is_none());
-    let is_backup = to.is_none_or(|to| may_be_backup_name(at.name.as_bytes(), to.name.as_bytes()));
-    let key = (at.dir, at.name.clone());
-    if known && is_backup && is_plain(i) {
-        let record = table.view.state.record(volume.source(&table.view), i.id());
-        let record = record.ok().flatten();
-        // While the file's commit runs, the view still has the version that the commit replaces.
-        let own = [&i.shown.versions[..], &i.previous_versions[..]].concat();
-        let vacated = VacatedName {
-            file: FormerFile::new(&i.shown, record.as_ref(), &own),
-            moved: to.map(|to| (to.dir, to.name.clone())),
-            len: i.data.len(),
-            attr: i.attr,
-            last_ino: table.next_ino,
+impl SaveJudge<'_> {
+    /// Remembers that a file is vacating a name, by an unlink or a rename to `to`.
+    pub(super) fn note_vacated_name(
+        &self,
+        table: &mut InodeTable,
+        ino: InodeNumber,
+        at: FolderName<'_>,
+        to: Option<FolderName<'_>>,
+    ) {
+        let Some(i) = table.inodes.get(&ino) else {
+            return;
         };
-        table.vacated.put(key, vacated);
-    } else {
-        table.vacated.pop(&key);
+        // A backup needs the stored content. A removed file needs only a version to build on.
+        let is_committed = !table.uncommitted.is_touched(ino) && !table.is_dirty(ino);
+        let known = has_version(i) && (is_committed || to.is_none());
+        let start = SaveStart::of_document(at.name, to.map(|to| to.name));
+        let vacated = start.filter(|_| known && is_plain(i)).map(|start| {
+            let src = self.volume.source(&table.view);
+            let record = table.view.state.record(src, i.id()).ok().flatten();
+            // While the file's commit runs, the view still has the version that the commit replaces.
+            let own = [&i.shown.versions[..], &i.previous_versions[..]].concat();
+            VacatedName {
+                file: FormerFile::new(&i.shown, start, record.as_ref(), &own),
+                moved: to.map(FolderName::key),
+                len: i.data.len(),
+                attr: i.attr,
+                last_ino: table.next_ino,
+            }
+        });
+        table.vacated.note(at.key(), vacated);
     }
-}
 
-impl VolumeFs {
     /// Commits a file that is about to become a backup, because the backup needs the stored content. Otherwise
     /// the second of two quick saves would make another file.
     pub(super) fn commit_before_backup(&self, ino: InodeNumber) -> FsResult<()> {
@@ -394,23 +290,19 @@ impl VolumeFs {
             .commit(CommitPurpose::Call, DemandScope::Inodes(vec![ino]))
     }
 
-    /// Returns the file to continue if the name was vacated recently, as happens when an editor
-    /// saves. The time alone decides nothing: see [`is_backup_name`], [`Self::is_mergeable`] and
+    /// Returns the file to continue if the name was vacated recently, and `successor` completes
+    /// a save. The time alone decides nothing: see [`SaveStart`], [`Self::is_mergeable`] and
     /// [`cellfs_model::merge::separate`].
     pub(super) fn find_resumable_file(
         &self,
         table: &mut InodeTable,
-        dir: InodeNumber,
-        name: &EntryName,
+        at: FolderName<'_>,
         successor: NameSuccessor,
     ) -> FsResult<Option<ResumedFile>> {
-        let Some(vacated) = table.vacated.pop(&(dir, name.clone())) else {
+        let Some(vacated) = table.vacated.take(&at.key()) else {
             return Ok(None);
         };
         let id = vacated.file.shown.id();
-        if !vacated.file.is_resumable() {
-            return Ok(None);
-        }
         if !self.completes_save(table, &vacated, successor)? {
             return Ok(None);
         }
@@ -439,25 +331,16 @@ impl VolumeFs {
                 return Ok(None);
             }
             at_backup.extend_from_slice(&i.shown.versions);
-            let shown = i.shown.clone();
-            let attr = i.attr;
             let copy = table.allocate_file_id();
-            patches.push(JournalPatch::Meta(RecordChange::Create {
-                id: copy,
-                parent: shown.parents.first().copied().unwrap_or(FileId::ROOT),
-                name: shown.name.clone(),
-                kind: shown.kind,
-                blob: shown.blob,
-            }));
-            patches.extend(set_fields(copy, initial_fields(attr, &shown.xattrs)));
+            let i = table.inode(ino)?;
+            let parent = i.shown.parents.first().copied().unwrap_or(FileId::ROOT);
+            patches.extend(recreation(i, copy, parent, &i.shown.name).map(JournalPatch::Meta));
             backup = Some((ino, copy));
         }
-        let changes = vacated
-            .file
-            .plan_return(table.inode(dir)?.id(), name, &at_backup);
+        let parent = table.inode(at.dir)?.id();
+        let changes = vacated.file.plan_return(parent, at.name, &at_backup);
         patches.extend(changes.into_iter().map(JournalPatch::Meta));
         Ok(Some(ResumedFile {
-            id,
             shown: vacated.file.shown,
             attr: vacated.attr,
             backup,
@@ -471,22 +354,13 @@ impl VolumeFs {
         vacated: &VacatedName,
         successor: NameSuccessor,
     ) -> FsResult<bool> {
-        let old = &vacated.file.shown;
-        let backup = vacated.moved.as_ref().map(|(_, to)| to);
-        Ok(match (successor, backup) {
-            (NameSuccessor::Created, Some(to)) => {
-                is_backup_name(old.name.as_bytes(), to.as_bytes())
-            }
-            (NameSuccessor::Created, None) => self.is_mergeable(vacated),
-            (NameSuccessor::Renamed(ino), _) => {
-                let new = table.inode(ino)?;
-                let existed = ino <= vacated.last_ino;
-                // A backup that returns to its name is the file itself.
-                is_plain(new)
-                    && new.id() != old.id()
-                    && SaveCandidate::of(new).saves_after(&old.name, backup, existed)
-            }
-        })
+        let file = &vacated.file;
+        let NameSuccessor::Renamed(ino) = successor else {
+            return Ok(file.start.ends_with_creation(|| self.is_mergeable(vacated)));
+        };
+        let new = table.inode(ino)?;
+        let existed = ino <= vacated.last_ino;
+        Ok(is_plain(new) && file.is_saved_by(new.id(), candidate_of(new), existed))
     }
 
     /// Returns whether `successor` saves a replicated file that has just become a backup. That is an edit, so the file
@@ -497,13 +371,13 @@ impl VolumeFs {
         successor: NameSuccessor,
     ) -> FsResult<bool> {
         let mut table = self.volume.lock();
-        let Some(vacated) = table.vacated.peek(&(at.dir, at.name.clone())) else {
+        let Some(vacated) = table.vacated.find(&at.key()) else {
             return Ok(false);
         };
         let Some((dir, name)) = vacated.moved.clone() else {
             return Ok(false);
         };
-        if !vacated.file.is_resumable() || !self.completes_save(&table, vacated, successor)? {
+        if !self.completes_save(&table, vacated, successor)? {
             return Ok(false);
         }
 
@@ -570,30 +444,8 @@ pub(super) fn split_off_file(table: &mut InodeTable, ino: InodeNumber, id: FileI
     Ok(())
 }
 
-/// Gives a new inode the resumed file's identity, and splits off the backup.
-pub(super) fn resume(table: &mut InodeTable, ino: InodeNumber, r: ResumedFile) -> FsResult<()> {
-    if let Some((aside, id)) = r.backup {
-        split_off_file(table, aside, id)?;
-    }
-    let i = table.inode_mut(ino)?;
-    let name = i.shown.name.clone();
-    let parents = i.shown.parents.clone();
-    i.shown = VisibleEntry {
-        name,
-        parents,
-        xattrs: BTreeMap::new(),
-        ..r.shown
-    };
-    for v in &mut i.shown.versions {
-        v.location = PENDING_DOT;
-    }
-    i.is_new = false;
-    table.by_id.insert(r.id, ino);
-    Ok(())
-}
-
-/// Like [`resume`], for an inode that a rename has brought to the name.
-pub(super) fn resume_by_rename(
+/// Gives the inode that has come to the name the resumed file's identity, and splits off the backup.
+pub(super) fn resume(
     table: &mut InodeTable,
     ino: InodeNumber,
     resumed: ResumedFile,

@@ -11,6 +11,7 @@
 
 use cellfs_base::clock;
 use cellfs_model::record::change::RecordChange;
+use cellfs_programs::saves::names::is_unfinished_name;
 use rustix::fs::RenameFlags;
 
 use super::create::{add_inode, new_entry};
@@ -22,7 +23,6 @@ use super::{FolderName, FsResult, RenameMode, VolumeFs, acl, stale_entry};
 use crate::error::VolumeError;
 use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, null_oid};
-use crate::inodes::save_names::is_unfinished_name;
 use crate::journal::JournalPatch;
 use crate::local::{AdoptedInode, LeavingFile, LocalName, LocalParent, LocalStat};
 
@@ -202,8 +202,8 @@ impl VolumeFs {
     }
 }
 
-/// Removes a new inode whose creation has not reached the journal.
-fn discard_inode(table: &mut InodeTable, ino: InodeNumber) {
+/// Removes an inode that the local tree has.
+pub(super) fn discard_inode(table: &mut InodeTable, ino: InodeNumber) {
     if let Some(inode) = table.inodes.remove(&ino) {
         table.by_id.remove(&inode.id());
     }

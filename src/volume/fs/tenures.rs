@@ -8,22 +8,14 @@ use cellfs_base::{clock, process_facts};
 use cellfs_model::record::change::PENDING_DOT;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::tenure::Tenure;
+use cellfs_programs::saves::SaveStart;
 
 use super::FolderName;
-use super::save::{SaveCandidate, is_backup_name, is_plain, may_be_backup_name};
-use crate::Volume;
+use super::save::{SaveJudge, candidate_of, is_plain};
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
-use crate::inodes::name_tenures::InterruptedTenure;
+use crate::inodes::name_tenures::{InterruptedTenure, NameTenure};
 use crate::journal::JournalPatch;
-
-/// Judges the name changes of one request.
-#[derive(Clone, Copy)]
-pub(super) struct TenureJudge<'a> {
-    pub(super) volume: &'a Volume,
-    /// The thread that has sent the request, or 0.
-    pub(super) thread: u32,
-}
 
 /// A file that comes to a name.
 #[derive(Clone, Copy, Debug)]
@@ -40,17 +32,12 @@ impl NameArrival {
 
     /// Updates the table, once the journal has the patch.
     pub(super) fn note(self, table: &mut InodeTable, at: FolderName<'_>) {
-        table
-            .tenures
-            .note_arrival(key_of(at), self.file, self.continued);
+        let continued = |tenure| NameTenure::Continued(self.file, tenure);
+        table.tenures.note(at.key(), self.continued.map(continued));
     }
 }
 
-fn key_of(at: FolderName<'_>) -> (InodeNumber, EntryName) {
-    (at.dir, at.name.clone())
-}
-
-impl TenureJudge<'_> {
+impl SaveJudge<'_> {
     /// Returns the tenure of a regular file at its primary name, unless no link can have that tenure.
     fn find_tenure(
         self,
@@ -69,7 +56,7 @@ impl TenureJudge<'_> {
             .or_else(|| shown.versions.first())?;
         // A running commit has given its dot to the inode, but is not in the view yet.
         if named.location == PENDING_DOT || !table.view.contains(&[named.location]) {
-            return table.tenures.find_continued(&key_of(at), named.id);
+            return table.tenures.find_continued(&at.key(), named.id);
         }
         let record = table
             .view
@@ -89,25 +76,23 @@ impl TenureJudge<'_> {
         at: FolderName<'_>,
         to: Option<&EntryName>,
     ) {
-        let may_be_save = to.is_none_or(|to| may_be_backup_name(at.name.as_bytes(), to.as_bytes()));
-        let tenure = may_be_save.then(|| self.find_tenure(table, ino, at));
-        let left = tenure.flatten().map(|tenure| InterruptedTenure {
-            tenure,
-            backup: to.cloned(),
-            thread: self.thread,
-            at_ms: clock::now_ms(),
-            last_ino: table.next_ino,
+        let left = SaveStart::of(at.name, to).and_then(|start| {
+            Some(NameTenure::Interrupted(InterruptedTenure {
+                tenure: self.find_tenure(table, ino, at)?,
+                start,
+                thread: self.thread,
+                at_ms: clock::now_ms(),
+                last_ino: table.next_ino,
+            }))
         });
-        table.tenures.note_departure(key_of(at), left);
+        table.tenures.note(at.key(), left);
     }
 
     /// Returns the tenure that a new regular file continues.
     pub(super) fn judge_creation(self, table: &InodeTable, at: FolderName<'_>) -> Option<Tenure> {
-        let left = table.tenures.find_interrupted(&key_of(at))?;
-        // A name such as `log1` is a backup only if a prepared file takes the place.
-        let is_backup = |to: &EntryName| is_backup_name(at.name.as_bytes(), to.as_bytes());
+        let left = table.tenures.find_interrupted(&at.key())?;
         let is_prepared = false;
-        (left.backup.as_ref().is_none_or(is_backup) && self.resumes(left, is_prepared))
+        (left.start.ends_with_creation(|| true) && self.resumes(left, is_prepared))
             .then_some(left.tenure)
     }
 
@@ -120,14 +105,14 @@ impl TenureJudge<'_> {
         replaced: Option<InodeNumber>,
     ) -> Option<Tenure> {
         let inode = table.inodes.get(&moved).filter(|inode| is_plain(inode))?;
-        let candidate = SaveCandidate::of(inode);
+        let candidate = candidate_of(inode);
         if let Some(replaced) = replaced {
             let is_save = candidate.saves_over(to.name);
             return is_save.then(|| self.find_tenure(table, replaced, to))?;
         }
-        let left = table.tenures.find_interrupted(&key_of(to))?;
+        let left = table.tenures.find_interrupted(&to.key())?;
         let existed = moved <= left.last_ino;
-        let is_prepared = existed && candidate.saves_after(to.name, left.backup.as_ref(), existed);
+        let is_prepared = existed && candidate.saves_after(to.name, left.start, existed);
         self.resumes(left, is_prepared).then_some(left.tenure)
     }
 

@@ -1,4 +1,4 @@
-//! Makes a move to the desktop's trash a deletion, and offers each user a trash in root's folder.
+//! Makes a move to a trash a deletion, and offers each user a trash in root's folder.
 //!
 //! Just before the rename, the entry and everything below it is deleted, and created again with other
 //! file ids and the same content. A concurrent edit then meets a deletion, and keeps the file. A
@@ -15,14 +15,15 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::git_import::PATH_BIT;
 use cellfs_model::merge::intent::{self, EntryTarget};
-use cellfs_model::merge::trash::{is_trash, original_id, trash_user, trashed_id};
+use cellfs_model::merge::trash::{original_id, trashed_id};
 use cellfs_model::merge::visible::{EntryRole, VersionRef};
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::{FileKind, Record};
+use cellfs_programs::trash::{is_trash, trash_user};
 
 use super::create::new_entry;
 use super::names::created_file_id;
-use super::patches::{from_changes, initial_fields, pending_version, set_fields};
+use super::patches::{from_changes, pending_version, recreation};
 use super::{FolderName, FsResult, InodeStat, VolumeFs, attr_at, save, stale_entry};
 use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
@@ -30,14 +31,11 @@ use crate::error::VolumeError;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{ChildEntry, InodeNumber, ROOT_INO, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, FIRST_FRESH, InodeTable, null_oid};
-use crate::journal::JournalPatch;
 
 /// The changes for more entries might not fit one journal entry.
 const RENEWED_ENTRIES_MAX: usize = 200_000;
 /// Marks the inode number of a trash that began as an offer. The table's counter never gets so far.
 const OFFERED_BIT: InodeNumber = 1 << 60;
-/// No path has more directories.
-const DEPTH_MAX: usize = 4096;
 
 /// The direction in which a rename crosses the border of a trash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,8 +66,8 @@ enum NameIdentity {
 /// Returns whether a directory is a trash, or is inside one.
 fn is_in_trash(table: &InodeTable, dir: InodeNumber) -> bool {
     let place_of = |ino: InodeNumber| table.inodes.get(&ino)?.place.as_ref();
-    let places = std::iter::successors(place_of(dir), |(parent, _)| place_of(*parent));
-    places.take(DEPTH_MAX).any(|(parent, name)| {
+    let mut places = table.with_ancestors(dir).flat_map(|dir| &dir.place);
+    places.any(|(parent, name)| {
         let above = place_of(*parent).map_or(&[][..], |(_, above)| above.as_bytes());
         is_trash(name.as_bytes(), above)
     })
@@ -120,16 +118,21 @@ impl VolumeFs {
     }
 
     /// Gives the entry at `at`, and all below it, the ids for the other side of the trash's border.
-    /// After a failure, the entries are as before.
+    /// `target` is the inode that the rename replaces. After a failure, the entries are as before.
     pub(super) fn renew_identities(
         &self,
         table: &mut InodeTable,
         at: FolderName<'_>,
         crossing: TrashCrossing,
-    ) -> FsResult<()> {
+        target: Option<InodeNumber>,
+    ) {
+        // A file that returns from the trash over another file replaces that file in the usual way.
         // An ordered directory has no concurrent edits, and a protected volume no deletions.
-        if table.lease_of(at.dir)?.is_some() || self.volume.limits().current().is_protected {
-            return Ok(());
+        if crossing == TrashCrossing::Leaving && target.is_some()
+            || !matches!(table.lease_of(at.dir), Ok(None))
+            || self.volume.limits().current().is_protected
+        {
+            return;
         }
         let mut names = Vec::new();
         let done = self
@@ -139,7 +142,9 @@ impl VolumeFs {
         for name in names.iter().skip(1).rev() {
             table.drop_if_idle(name.ino);
         }
-        done
+        if let Err(error) = done {
+            tracing::warn!(%error, "a move to or from the trash counts as a plain move");
+        }
     }
 
     /// Adds the name `top` and all names below it to `names`, each directory before its entries.
@@ -374,7 +379,7 @@ impl VolumeFs {
         Ok(())
     }
 
-    /// Looks up `.Trash-UID` at the top of root's folder, where that user could not create it. The
+    /// Looks up a user's trash at the top of root's folder, where that user could not create it. The
     /// directory exists only as an inode until a program changes it.
     pub(super) fn offer_trash(&self, dir: InodeNumber, name: &[u8]) -> FsResult<Option<InodeStat>> {
         let is_roots_top = dir == ROOT_INO && self.owner.uid == 0 && !self.read_only;
@@ -420,21 +425,14 @@ impl VolumeFs {
             return Ok(());
         }
         let name = inode.shown.name.clone();
-        let attr = inode.attr;
         // Another node has made the directory. The kernel looks the name up again.
         if table.child(self.volume.cx(), ROOT_INO, &name)?.is_some() {
             return Err(VolumeError::Stale);
         }
 
         let id = table.allocate_file_id();
-        let mut patches = vec![JournalPatch::Meta(RecordChange::Create {
-            id,
-            parent: FileId::ROOT,
-            name: name.clone(),
-            kind: FileKind::Dir,
-            blob: null_oid(),
-        })];
-        patches.extend(set_fields(id, initial_fields(attr, &Default::default())));
+        let patches =
+            from_changes(recreation(table.inode(ino)?, id, FileId::ROOT, &name).collect());
         let now = clock::now_ns();
         let since = self.log_name_change(&mut table, patches, &[ROOT_INO], now)?;
         renew_directory(&mut table, ino, id)?;
@@ -447,24 +445,6 @@ impl VolumeFs {
         self.volume.invalidate_mounts(None, vec![listing]);
         Ok(())
     }
-}
-
-/// Returns the changes that create a file with the content and the attributes of an inode.
-fn recreation(
-    inode: &VolumeInode,
-    id: FileId,
-    parent: FileId,
-    name: &EntryName,
-) -> impl Iterator<Item = RecordChange> + use<> {
-    let creation = RecordChange::Create {
-        id,
-        parent,
-        name: name.clone(),
-        kind: inode.shown.kind,
-        blob: inode.shown.blob,
-    };
-    let fields = initial_fields(inode.attr, &inode.shown.xattrs).into_iter();
-    std::iter::once(creation).chain(fields.map(move |field| RecordChange::Field { id, field }))
 }
 
 /// Updates an inode whose directory or whose own id has changed. The directory is updated already.

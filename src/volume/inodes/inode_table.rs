@@ -7,7 +7,6 @@
 //! waiting for the kernel, an fsync or the network.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -19,7 +18,6 @@ use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 use cellfs_storage::git::repo::BareRepo;
-use lru::LruCache;
 use serde::{Deserialize, Serialize};
 
 use super::forgotten::{ForgottenInode, ForgottenInodes};
@@ -30,7 +28,7 @@ use super::late_commits::LateCommits;
 use super::name_change::NameChange;
 use super::overlay_file::OverlayFile;
 use super::uncommitted::{PendingName, UncommittedWrites};
-use super::vacated::{VacatedName, VacatedPath};
+use super::vacated::{RecentNames, VacatedName, VacatedPath};
 use crate::error::VolumeError;
 use crate::history::counters::BranchCounters;
 use crate::history::view::View;
@@ -130,9 +128,9 @@ pub struct InodeTable {
     /// The state that the root's attributes were read from.
     pub root_attr_state: Option<cellfs_model::record::state::RecordState>,
     /// Names recently vacated by an unlink or a rename.
-    pub(crate) vacated: LruCache<(InodeNumber, EntryName), VacatedName>,
+    pub(crate) vacated: RecentNames<(InodeNumber, EntryName), VacatedName>,
     /// The same for clients without a mount, by the id of the directory.
-    pub(crate) vacated_paths: LruCache<(FileId, EntryName), VacatedPath>,
+    pub(crate) vacated_paths: RecentNames<(FileId, EntryName), VacatedPath>,
     pub(crate) tenures: super::name_tenures::NameTenures,
     /// Inodes forgotten by the kernel whose numbers or times cannot be derived from the view.
     pub(crate) forgotten: ForgottenInodes,
@@ -154,9 +152,6 @@ pub(crate) const FIRST_FRESH: InodeNumber = 1 << 63;
 /// Ends a walk to the root, should the places of the inodes ever form a cycle.
 const DEPTH_MAX: usize = 4096;
 
-/// Maximum number of remembered vacated names.
-const VACATED_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("256");
-
 impl InodeTable {
     /// Creates a table with only the root inode.
     #[must_use]
@@ -177,8 +172,8 @@ impl InodeTable {
             earlier_commits: Default::default(),
             last_committed: None,
             root_attr_state: None,
-            vacated: LruCache::new(VACATED_MAX),
-            vacated_paths: LruCache::new(VACATED_MAX),
+            vacated: RecentNames::default(),
+            vacated_paths: RecentNames::default(),
             tenures: Default::default(),
             forgotten: ForgottenInodes::default(),
             arrivals: Default::default(),

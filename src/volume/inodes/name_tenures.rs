@@ -7,6 +7,7 @@ use std::num::NonZeroUsize;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_model::record::tenure::Tenure;
+use cellfs_programs::saves::SaveStart;
 use lru::LruCache;
 
 use super::inode::InodeNumber;
@@ -23,7 +24,7 @@ const PREPARED_MS: u64 = 5 * AT_ONCE_MS;
 #[derive(Clone, Debug)]
 pub(crate) struct InterruptedTenure {
     pub(crate) tenure: Tenure,
-    pub(crate) backup: Option<EntryName>,
+    pub(crate) start: SaveStart,
     /// The thread that has made the call, or 0 if the node cannot see it.
     pub(crate) thread: u32,
     pub(crate) at_ms: u64,
@@ -47,7 +48,7 @@ impl InterruptedTenure {
 }
 
 #[derive(Debug)]
-enum NameTenure {
+pub(crate) enum NameTenure {
     Interrupted(InterruptedTenure),
     /// The file continues the tenure, which the view may not show yet.
     Continued(FileId, Tenure),
@@ -64,29 +65,8 @@ impl Default for NameTenures {
 }
 
 impl NameTenures {
-    /// Notes that a file has left a name. Without a value, nothing can continue its tenure.
-    pub(crate) fn note_departure(
-        &mut self,
-        key: (InodeNumber, EntryName),
-        left: Option<InterruptedTenure>,
-    ) {
-        self.set(key, left.map(NameTenure::Interrupted));
-    }
-
-    /// Notes that a file has come to a name, and which tenure it continues.
-    pub(crate) fn note_arrival(
-        &mut self,
-        key: (InodeNumber, EntryName),
-        file: FileId,
-        continued: Option<Tenure>,
-    ) {
-        self.set(
-            key,
-            continued.map(|tenure| NameTenure::Continued(file, tenure)),
-        );
-    }
-
-    fn set(&mut self, key: (InodeNumber, EntryName), value: Option<NameTenure>) {
+    /// Notes the last change of a name. Without a value, the name has no tenure to pass on.
+    pub(crate) fn note(&mut self, key: (InodeNumber, EntryName), value: Option<NameTenure>) {
         match value {
             Some(value) => self.0.put(key, value),
             None => self.0.pop(&key),
@@ -124,7 +104,7 @@ mod tests {
     fn only_a_prepared_file_or_the_same_process_at_once_resumes() {
         let left = InterruptedTenure {
             tenure: Tenure([0; 16]),
-            backup: None,
+            start: SaveStart::Removal,
             thread: 7,
             at_ms: 2 * PREPARED_MS,
             last_ino: 1,

@@ -2,31 +2,98 @@
 //!
 //! Threads: any.
 
+use std::hash::Hash;
+use std::ops::Add;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
 use cellfs_model::merge::intent;
-use cellfs_model::merge::trash::INFO_SUFFIX;
 use cellfs_model::merge::visible::{VersionRef, VisibleEntry};
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
 use cellfs_model::record::model::Record;
 use cellfs_model::record::tenure::Tenure;
+use cellfs_programs::saves::{SaveCandidate, SaveStart};
+use lru::LruCache;
 
 use super::inode::{InodeAttr, InodeNumber};
 use crate::history::view::HeadInfo;
 
-/// How long a vacated name waits for an editor's new file.
-const RESUME_MS: u64 = 10_000;
+/// How long a vacated name waits for the rest of a save.
+const REMEMBERED_FOR: Duration = Duration::from_secs(10);
+/// The most names of replicated files that are remembered, for the mounts and for the other clients each.
+const NAMES_MAX: usize = 256;
+
+/// The names that were vacated in the last moments, each with a note and its deadline.
+#[derive(Debug)]
+pub(crate) struct RecentNames<Name: Hash + Eq, Note, Time = Duration> {
+    names: LruCache<Name, (Note, Time)>,
+    len_max: usize,
+    clock: fn() -> Time,
+}
+
+impl<Name: Hash + Eq, Note> Default for RecentNames<Name, Note> {
+    fn default() -> Self {
+        Self::new(NAMES_MAX, || Duration::from_millis(clock::now_ms()))
+    }
+}
+
+impl<Name: Hash + Eq, Note, Time: Ord + Add<Duration, Output = Time>>
+    RecentNames<Name, Note, Time>
+{
+    pub(crate) fn new(len_max: usize, clock: fn() -> Time) -> Self {
+        Self {
+            names: LruCache::unbounded(),
+            len_max,
+            clock,
+        }
+    }
+
+    /// Remembers a name. Without a note, it forgets the name.
+    pub(crate) fn note(&mut self, name: Name, note: Option<Note>) {
+        match note {
+            Some(note) => self
+                .names
+                .put(name, (note, (self.clock)() + REMEMBERED_FOR)),
+            None => self.names.pop(&name),
+        };
+        self.sweep();
+    }
+
+    pub(crate) fn find(&self, name: &Name) -> Option<&Note> {
+        let (note, deadline) = self.names.peek(name)?;
+        ((self.clock)() <= *deadline).then_some(note)
+    }
+
+    pub(crate) fn take(&mut self, name: &Name) -> Option<Note> {
+        let (note, deadline) = self.names.pop(name)?;
+        ((self.clock)() <= deadline).then_some(note)
+    }
+
+    pub(crate) fn notes(&self) -> impl Iterator<Item = &Note> {
+        self.names.iter().filter_map(|(name, _)| self.find(name))
+    }
+
+    /// Forgets the names that are too old or too many. Returns whether any name is left.
+    pub(crate) fn sweep(&mut self) -> bool {
+        while let Some((oldest, _)) = self.names.peek_lru()
+            && (self.names.len() > self.len_max || self.find(oldest).is_none())
+        {
+            self.names.pop_lru();
+        }
+        !self.names.is_empty()
+    }
+}
 
 /// The file that last had a name.
 #[derive(Debug, Clone)]
 pub(crate) struct FormerFile {
     /// The file's last view entry at that name.
     pub(crate) shown: VisibleEntry,
-    left_at_ms: u64,
+    pub(crate) start: SaveStart,
     /// The last commit that changed the mode, the owner or an extended attribute.
     attributes_set: Option<Dot>,
     /// The other versions of the file, which were shown as conflict copies.
@@ -35,22 +102,26 @@ pub(crate) struct FormerFile {
 
 impl FormerFile {
     /// Describes a file that leaves its name now. The versions in `own` are no conflict copies.
-    pub(crate) fn new(shown: &VisibleEntry, record: Option<&Record>, own: &[VersionRef]) -> Self {
+    pub(crate) fn new(
+        shown: &VisibleEntry,
+        start: SaveStart,
+        record: Option<&Record>,
+        own: &[VersionRef],
+    ) -> Self {
         let changed = record.and_then(|record| record.fields.last_change());
         let siblings = |record| intent::sibling_dots(record, own);
         Self {
             shown: shown.clone(),
-            left_at_ms: clock::now_ms(),
+            start,
             attributes_set: changed.map(|stamp| stamp.dot()),
             copies: record.into_iter().flat_map(siblings).collect(),
         }
     }
 
-    /// Returns whether a new file at the name may still continue this file.
-    pub(crate) fn is_resumable(&self) -> bool {
-        // The next information file of a name describes another item of the trash.
-        let is_of_trash = self.shown.name.as_bytes().ends_with(INFO_SUFFIX);
-        !is_of_trash && clock::now_ms().saturating_sub(self.left_at_ms) <= RESUME_MS
+    /// Returns whether renaming the file `id` to the name saves this file. `existed` says whether it existed when this one left.
+    pub(crate) fn is_saved_by(&self, id: FileId, new: SaveCandidate<'_>, existed: bool) -> bool {
+        // A backup that returns to its name is the file itself.
+        id != self.shown.id() && new.saves_after(&self.shown.name, self.start, existed)
     }
 
     /// Returns the changes that give the file a name again. `at_backup` has its versions at a backup's name, if any.
@@ -111,4 +182,32 @@ pub(crate) struct VacatedPath {
     pub(crate) moved: Option<(Vec<FileId>, EntryName)>,
     /// The heads at that moment, which have seen the files that existed then.
     pub(crate) heads: Arc<Vec<HeadInfo>>,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    thread_local! {
+        static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    }
+
+    #[test]
+    fn names_are_forgotten_by_number_and_by_age() {
+        let mut recent = RecentNames::new(2, || NOW.get());
+        for name in ["a", "b", "a", "c"] {
+            recent.note(name, Some(name));
+        }
+        assert!(recent.notes().eq(&["c", "a"]));
+
+        NOW.set(REMEMBERED_FOR);
+        assert_eq!(recent.take(&"a"), Some("a"));
+        assert!(recent.sweep());
+
+        NOW.set(REMEMBERED_FOR + Duration::from_millis(1));
+        assert_eq!(recent.find(&"c"), None);
+        assert!(!recent.sweep());
+    }
 }

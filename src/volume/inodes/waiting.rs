@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_programs::saves::names::is_temporary_name;
 
-use super::save_names::is_temporary_name;
 use crate::inodes::inode::{InodeNumber, ROOT_INO};
 use crate::inodes::inode_table::InodeTable;
 

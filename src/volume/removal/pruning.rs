@@ -210,13 +210,10 @@ impl Volume {
             }
         }
 
-        // An editor's save can continue the file that has just left a name.
-        let of_mounts = table.vacated.iter().map(|(_, name)| &name.file);
-        let of_clients = table.vacated_paths.iter().map(|(_, path)| &path.file);
-        let former = of_mounts
-            .chain(of_clients)
-            .filter(|file| file.is_resumable());
-        used.extend(former.map(|file| UsedContent {
+        // A save can continue the file that has just left a name.
+        let of_mounts = table.vacated.notes().map(|name| &name.file);
+        let of_clients = table.vacated_paths.notes().map(|path| &path.file);
+        used.extend(of_mounts.chain(of_clients).map(|file| UsedContent {
             kind: file.shown.kind,
             blob: file.shown.blob,
             usage: ContentUsage::Recent,

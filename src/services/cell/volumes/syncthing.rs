@@ -3,8 +3,6 @@
 //! Syncthing takes whatever it finds beside its marker for the user's latest work. If it finds an older state there, it
 //! deletes the newer files on all devices. Without the marker it stops. All functions block.
 
-mod ignore_file;
-
 use std::ffi::OsStr;
 use std::io::Read;
 use std::path::Path;
@@ -14,7 +12,10 @@ use cellfs_base::config::KeepPolicy;
 use cellfs_base::durable;
 use cellfs_base::io_error::if_present;
 use cellfs_base::path::VolumePath;
-pub use cellfs_model::history::syncthing::SYNCTHING_MARKER;
+use cellfs_base::sync::lock;
+use cellfs_model::history::{HistoryResult, HistoryTip};
+pub use cellfs_programs::syncthing::SYNCTHING_MARKER;
+use cellfs_programs::syncthing::{SyncthingFiles, ignore_file};
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::{LocalEntry, Volume};
 
@@ -134,12 +135,24 @@ fn describe_sent_paths(marker: &LocalEntry, entries: &[LocalEntry]) -> Option<St
 }
 
 impl VolumeService {
+    /// Lists Syncthing's replicated files outside the trash.
+    pub fn list_syncthing_files(
+        &self,
+        volume: &Volume,
+        now: &HistoryTip,
+    ) -> HistoryResult<SyncthingFiles> {
+        let mut indexes = lock(&self.state.syncthing_indexes);
+        let index = indexes.entry(volume.name().clone()).or_default().clone();
+        drop(indexes);
+        let history = self.history(volume);
+        let cache = history.source(&*now.stage).cache;
+        Ok(lock(&index).list_files(&now.state, &now.stage, cache)?)
+    }
+
     /// Returns the warnings for `cellfs status`. Other warnings say so if the volume cannot be read.
     pub fn syncthing_warnings(&self, volume: &Volume) -> Vec<String> {
         let mut warnings = Vec::new();
-        let replicated = self
-            .history(volume)
-            .list_syncthing_files(&history_tip(&volume.view()));
+        let replicated = self.list_syncthing_files(volume, &history_tip(&volume.view()));
         let replicated = replicated.unwrap_or_default().marked_dirs;
         for dir in replicated.iter().take(NAMED_MAX) {
             warnings.push(format!(

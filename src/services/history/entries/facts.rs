@@ -13,9 +13,8 @@ use cellfs_model::merge::databases::database_name;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::model::{FileKind, FileVersion, Record};
 use cellfs_model::record::{RecordResult, RecordStore};
+use cellfs_programs::saves::names::{ADOPTION_PREFIX, is_transient_path};
 use cellfs_storage::git::objects::{LayeredStore, ObjectKind};
-use cellfs_volume::fs::is_transient_path;
-use cellfs_volume::inodes::save_names::ADOPTION_PREFIX;
 use cellfs_volume::{Volume, VolumeResult};
 
 use super::bursts::{BurstCommit, UnsignedChange};

@@ -7,8 +7,8 @@ use std::collections::HashSet;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::visible::VisibleEntry;
+use cellfs_programs::saves::names::{companion_originals, is_earlier_version};
 use cellfs_volume::VolumeResult;
-use cellfs_volume::inodes::save_names::companion_originals;
 
 use super::present::PresentFiles;
 use super::reversal::{ContentJudge, keep_patterns, revert_transition};
@@ -20,8 +20,6 @@ use crate::history::entries::stop_if_abandoned;
 
 pub(super) const GIT_IGNORE_FILE: &[u8] = b".gitignore";
 const IGNORE_FILES: [&[u8]; 2] = [GIT_IGNORE_FILE, b".cellfsignore"];
-/// The endings of the companion files that hold an earlier version of their document.
-const BACKUP_ENDINGS: [&[u8]; 3] = [b"~", b"_original", b".save"];
 
 /// What an undo does to one file or directory.
 #[derive(Debug)]
@@ -175,10 +173,7 @@ fn forget_editor_files(transitions: &mut EntryTransitions) {
             return true;
         };
         let own_name = file.place.name.as_bytes();
-        if BACKUP_ENDINGS
-            .iter()
-            .any(|ending| own_name.ends_with(ending))
-        {
+        if is_earlier_version(own_name) {
             return true;
         }
         let names = companion_originals(own_name);

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::FileId;
 use cellfs_model::merge::visible::EntryRole;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
+use cellfs_programs::saves::names::is_temporary_name;
 
 use super::{CommitFacts, DirtyContent, EarlierContent, OPEN_PATIENCE, StayReason};
 use crate::Volume;
 use crate::committing::{capture, damaged_edits};
 use crate::inodes::inode::{InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
-use crate::inodes::save_names::is_temporary_name;
 use crate::inodes::uncommitted::DirtyState;
 
 /// An open file stays for a further [`OPEN_PATIENCE`] per this many bytes, because a commit reads all of it.

@@ -297,7 +297,7 @@ impl<'a> EditPlanner<'a> {
         let target = self.locate(path, MissingParents::GiveUp);
         let is_plain = |target: EditTarget| match &target.entry {
             Some(entry) => intent::is_plain_file(entry) && entry.versions.len() == 1,
-            None => !self.saves.follows_backup(target.place()),
+            None => self.saves.find_backed_up(target.place()).is_none(),
         };
         target.is_ok_and(|target| target.is_none_or(is_plain))
     }
@@ -693,7 +693,8 @@ impl<'a> EditPlanner<'a> {
             self.changes.extend(intent::delete(self.context, old)?);
             mode = if are_files { old.mode & 0o777 } else { mode };
         } else if content.0.posix_kind() == FileKind::File
-            && let Some(saved) = self.saves.plan_write(target.place(), content)?
+            && let Some(vacated) = self.saves.find_backed_up(target.place())
+            && let Some(saved) = self.saves.resume(vacated, content)?
         {
             let id = saved.old.id();
             self.changes.extend(saved.changes);

@@ -1,44 +1,14 @@
-//! Recognizes the ordinary directories that hold earlier versions of files: repositories and trashes.
+//! Hides the ordinary directories that hold earlier versions of files from a client that may see only the present.
 //!
-//! A client that may see only the present gets none of them. Threads: any that may block.
+//! Threads: any that may block.
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::history::snapshot::{SnapshotDirId, SnapshotEntry};
-use cellfs_model::merge::trash::{INFO_SUFFIX, is_trash};
+use cellfs_programs::trash::past::{has_layout_of_past, is_name_of_past, names_past};
 
 use super::PathResult;
 use super::read::PathReader;
-
-/// The names that version control systems, desktops and editors give to such directories.
-const NAMES: [&[u8]; 12] = [
-    b".git",
-    b".hg",
-    b".svn",
-    b".jj",
-    b".bzr",
-    b".pijul",
-    b"_darcs",
-    b".stversions",
-    b".Trash",
-    b".Trashes",
-    b".trash",
-    b"$RECYCLE.BIN",
-];
-
-/// Returns whether the names alone tell that a path below its first `depth` names leads into the past.
-#[must_use]
-pub fn names_past(path: &VolumePath, depth: usize) -> bool {
-    let names = path.names();
-    (depth..names.len()).any(|index| {
-        let parent = index.checked_sub(1).map(|above| names[above].as_bytes());
-        is_name_of_past(names[index].as_bytes(), parent.unwrap_or_default())
-    })
-}
-
-fn is_name_of_past(name: &[u8], parent: &[u8]) -> bool {
-    NAMES.contains(&name) || name.starts_with(b".Trash-") || is_trash(name, parent)
-}
 
 impl PathReader {
     /// Returns whether the reader hides a path because it leads into the past.
@@ -56,7 +26,7 @@ impl PathReader {
             let Some(inner) = found.and_then(|entry| entry.dir) else {
                 break;
             };
-            if index >= depth && self.has_layout_of_past(&inner)? {
+            if index >= depth && has_layout_of_past(|part| self.has_part(&inner, part))? {
                 return Ok(true);
             }
             dir = inner;
@@ -77,46 +47,30 @@ impl PathReader {
             return Ok(true);
         }
         match &entry.dir {
-            Some(dir) => self.has_layout_of_past(dir),
+            Some(dir) => has_layout_of_past(|part| self.has_part(dir, part)),
             None => Ok(false),
         }
     }
 
-    /// Returns whether the entries of a directory make it a git directory or a trash.
-    fn has_layout_of_past(&self, dir: &SnapshotDirId) -> PathResult<bool> {
-        // Any one of the other parts is enough, because a repository is copied and deleted part by part.
-        if let Some(objects) = self.find_subdirectory(dir, "objects")?
-            && (self.find_child(dir, "HEAD")?.is_some()
-                || self.find_subdirectory(dir, "refs")?.is_some()
-                || self.find_subdirectory(&objects, "pack")?.is_some()
-                    && self.find_subdirectory(&objects, "info")?.is_some())
-        {
-            return Ok(true);
-        }
-
-        let Some(info) = self.find_subdirectory(dir, "info")? else {
-            return Ok(false);
+    /// Returns whether a directory has a path in the notation of [`has_layout_of_past`].
+    fn has_part(&self, dir: &SnapshotDirId, path: &str) -> PathResult<bool> {
+        let find = |name: &str| {
+            let name = EntryName::new(name).expect("a constant is a valid name");
+            self.snapshot.lookup(dir, &name)
         };
-        if self.find_subdirectory(dir, "files")?.is_none() {
-            return Ok(false);
+        if let Some((name, rest)) = path.split_once('/') {
+            let Some(inner) = find(name)?.and_then(|entry| entry.dir) else {
+                return Ok(false);
+            };
+            return Ok(rest.is_empty() || self.has_part(&inner, rest)?);
         }
-        let is_note = |name: &[u8]| name.ends_with(INFO_SUFFIX);
-        let notes = self
+        let Some(ending) = path.strip_prefix('*') else {
+            return Ok(find(path)?.is_some());
+        };
+        let is_wanted = |name: &[u8]| name.ends_with(ending.as_bytes());
+        let found = self
             .history
-            .first_names(&self.snapshot, &info, is_note, 1)?;
-        Ok(!notes.is_empty())
-    }
-
-    fn find_child(&self, dir: &SnapshotDirId, name: &str) -> PathResult<Option<SnapshotEntry>> {
-        let name = EntryName::new(name).expect("a constant is a valid name");
-        Ok(self.snapshot.lookup(dir, &name)?)
-    }
-
-    fn find_subdirectory(
-        &self,
-        dir: &SnapshotDirId,
-        name: &str,
-    ) -> PathResult<Option<SnapshotDirId>> {
-        Ok(self.find_child(dir, name)?.and_then(|entry| entry.dir))
+            .first_names(&self.snapshot, dir, is_wanted, 1)?;
+        Ok(!found.is_empty())
     }
 }

@@ -1,4 +1,4 @@
-//! Recognizes the saves of clients without a mount, by the rules of [an editor's save](crate::fs::save).
+//! Plans the saves that [`cellfs_programs::saves`] recognizes, for clients without a mount.
 //!
 //! A saved file keeps its id, so it keeps its history, and merges with what other nodes do to it. Threads: the volume's.
 
@@ -12,8 +12,8 @@ use cellfs_model::record::change::{MOUNT_OWNER, MetadataUpdate, RecordChange};
 use cellfs_model::record::commit::has_seen;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::tenure::Tenure;
+use cellfs_programs::saves::{SaveCandidate, SaveStart};
 
-use crate::fs::save::{SaveCandidate, TEMP_FILE_AGE_MS_MAX, is_backup_name, may_be_backup_name};
 use crate::history::lease_scope::LeaseResolver;
 use crate::history::view::View;
 use crate::inodes::vacated::{FormerFile, VacatedPath};
@@ -40,12 +40,6 @@ fn key_of(dirs: &[FileId], name: &EntryName) -> (FileId, EntryName) {
     (dirs.first().copied().unwrap_or(FileId::ROOT), name.clone())
 }
 
-fn has_clear_backup(vacated: &VacatedPath) -> bool {
-    let name = vacated.file.shown.name.as_bytes();
-    let backup = vacated.moved.as_ref();
-    backup.is_some_and(|(_, to)| is_backup_name(name, to.as_bytes()))
-}
-
 impl SavePlanner<'_> {
     fn context(&self) -> IntentContext<'_> {
         IntentContext {
@@ -61,22 +55,21 @@ impl SavePlanner<'_> {
         to: Option<EntryTarget<'_>>,
     ) -> VolumeResult<()> {
         let key = key_of(&entry.parents, &entry.name);
-        let may_be_save =
-            to.is_none_or(|to| may_be_backup_name(entry.name.as_bytes(), to.name.as_bytes()));
-        if !may_be_save || !intent::is_plain_file(entry) {
-            self.volume.lock().vacated_paths.pop(&key);
+        let start = SaveStart::of_document(&entry.name, to.map(|to| to.name));
+        let Some(start) = start.filter(|_| intent::is_plain_file(entry)) else {
+            self.volume.lock().vacated_paths.take(&key);
             return Ok(());
-        }
+        };
 
         let record = self.context().record(entry.id())?;
         let vacated = VacatedPath {
-            file: FormerFile::new(entry, record.as_ref(), &entry.versions),
+            file: FormerFile::new(entry, start, record.as_ref(), &entry.versions),
             tenure: self.find_tenure(entry)?,
             author: self.author.to_owned(),
             moved: to.map(|to| (to.dirs.to_vec(), to.name.clone())),
             heads: self.view.heads.clone(),
         };
-        self.volume.lock().vacated_paths.put(key, vacated);
+        self.volume.lock().vacated_paths.note(key, Some(vacated));
         Ok(())
     }
 
@@ -120,35 +113,19 @@ impl SavePlanner<'_> {
             return Ok(None);
         };
         let age_ms = clock::now_ms().saturating_sub(place.stamp.hlc.wall_ms());
-        let candidate = SaveCandidate {
-            name: upload.name.as_bytes(),
-            is_young: place.prev.is_none() && age_ms <= TEMP_FILE_AGE_MS_MAX,
-        };
+        let candidate = SaveCandidate::new(&upload.name, place.prev.is_none().then_some(age_ms));
         Ok(Some((candidate, place.stamp.dot())))
     }
 
     fn find_vacated(&self, at: EntryTarget<'_>) -> Option<VacatedPath> {
         let table = self.volume.lock();
-        let vacated = table.vacated_paths.peek(&key_of(at.dirs, at.name))?;
-        vacated.file.is_resumable().then(|| vacated.clone())
+        table.vacated_paths.find(&key_of(at.dirs, at.name)).cloned()
     }
 
-    /// Returns whether the file at a name has just become a backup.
-    pub(super) fn follows_backup(&self, at: EntryTarget<'_>) -> bool {
+    /// Returns the file that a write to a free name would save: one that has just become a backup.
+    pub(super) fn find_backed_up(&self, at: EntryTarget<'_>) -> Option<VacatedPath> {
         self.find_vacated(at)
-            .is_some_and(|vacated| has_clear_backup(&vacated))
-    }
-
-    /// Returns the save that a write to a free name completes, if any.
-    pub(super) fn plan_write(
-        &self,
-        at: EntryTarget<'_>,
-        content: TypedBlob,
-    ) -> VolumeResult<Option<PlannedSave>> {
-        match self.find_vacated(at) {
-            Some(vacated) if has_clear_backup(&vacated) => self.resume(vacated, content),
-            _ => Ok(None),
-        }
+            .filter(|vacated| vacated.file.start.ends_with_creation(|| false))
     }
 
     /// Returns the changes of a save, or `None` if renaming `upload` is a plain move. `replaced` is the entry at `to`.
@@ -165,15 +142,9 @@ impl SavePlanner<'_> {
         let mut fields = MetadataUpdate::diff_xattrs(&old.xattrs, &upload.xattrs);
         fields.push(MetadataUpdate::SetMtime(upload.mtime));
         fields.push(MetadataUpdate::SetMode(upload.mode));
-        for (before, after, set) in [
-            (old.uid, upload.uid, MetadataUpdate::SetUid as fn(_) -> _),
-            (old.gid, upload.gid, MetadataUpdate::SetGid),
-        ] {
-            if before == after {
-                continue;
-            }
-            fields.push(set(after.unwrap_or(MOUNT_OWNER)));
-        }
+        let changed_id = |old, new: Option<u32>| (old != new).then(|| new.unwrap_or(MOUNT_OWNER));
+        fields.extend(changed_id(old.uid, upload.uid).map(MetadataUpdate::SetUid));
+        fields.extend(changed_id(old.gid, upload.gid).map(MetadataUpdate::SetGid));
         let id = old.id();
         changes.extend(
             fields
@@ -210,17 +181,14 @@ impl SavePlanner<'_> {
             }));
         }
 
-        // A backup that returns to its name is the file itself.
-        let is_other_file = |vacated: &VacatedPath| vacated.file.shown.id() != upload.id();
-        let Some(vacated) = self.find_vacated(to).filter(is_other_file) else {
+        let Some(vacated) = self.find_vacated(to) else {
             return Ok(None);
         };
         let existed = vacated
             .heads
             .iter()
             .any(|head| has_seen(&head.seen, placed));
-        let backup = vacated.moved.as_ref().map(|(_, name)| name);
-        if candidate.saves_after(to.name, backup, existed) {
+        if vacated.file.is_saved_by(upload.id(), candidate, existed) {
             self.resume(vacated, upload.content())
         } else {
             Ok(None)
@@ -238,7 +206,7 @@ impl SavePlanner<'_> {
     }
 
     /// Brings a file back to its name with new content, unless something else has happened to it meanwhile.
-    fn resume(
+    pub(super) fn resume(
         &self,
         vacated: VacatedPath,
         content: TypedBlob,
@@ -262,7 +230,9 @@ impl SavePlanner<'_> {
             else {
                 return Ok(None);
             };
-            changes.extend(self.split_off(&backup));
+            // The backup becomes a file of its own, which frees the id for the saved file.
+            let copy = self.volume.lock().allocate_file_id();
+            changes.extend(intent::create_from(backup.target(), copy, &backup));
             changes.extend(vacated.file.plan_return(key.0, &old.name, &backup.versions));
             replaced = backup.versions;
         } else {
@@ -275,20 +245,10 @@ impl SavePlanner<'_> {
         changes.push(intent::write_versions(id, &replaced, content));
         let tenure = vacated.tenure.filter(|_| vacated.author == self.author);
         changes.extend(tenure.map(|tenure| tenure.pass_to(id)));
-        self.volume.lock().vacated_paths.pop(&key);
+        self.volume.lock().vacated_paths.take(&key);
         Ok(Some(PlannedSave {
             old: vacated.file.shown,
             changes,
         }))
-    }
-
-    /// Makes a backup a file of its own, which frees the id for the saved file.
-    fn split_off(&self, backup: &VisibleEntry) -> Vec<RecordChange> {
-        let id = self.volume.lock().allocate_file_id();
-        let target = EntryTarget {
-            dirs: &backup.parents,
-            name: &backup.name,
-        };
-        intent::create_from(target, id, backup)
     }
 }

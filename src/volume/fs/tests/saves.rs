@@ -629,18 +629,6 @@ fn the_rotation_of_a_new_log_over_an_old_one_is_a_move() {
 }
 
 #[test]
-fn only_a_number_or_a_date_marks_a_rotation() {
-    let is_rotation =
-        |from: &str, to: &str| crate::fs::save::is_rotated_name(from.as_bytes(), to.as_bytes());
-    assert!(is_rotation("app.log", "app.log.1"));
-    assert!(is_rotation("app.log.9", "app.log.10"));
-    assert!(is_rotation("app.log", "app.log-2026-01-31_12"));
-    assert!(!is_rotation("part-1.4711", "part-1"));
-    assert!(!is_rotation("song", "song.mp3"));
-    assert!(!is_rotation("app.log.1", "app.log"));
-}
-
-#[test]
 fn a_temporary_file_that_the_kernel_has_forgotten_still_saves() {
     let dir = tempfile::tempdir().unwrap();
     let volume = volume(dir.path(), 1);

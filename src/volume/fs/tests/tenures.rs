@@ -7,11 +7,12 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::link_target::{find_target, has_target};
+use cellfs_programs::saves::names::is_backup_name;
+use cellfs_programs::saves::{SaveCandidate, SaveStart};
 use testkit::SeededRng;
 
 use super::*;
 use crate::committing::demand::CommitDemand;
-use crate::fs::save::{SaveCandidate, is_backup_name, may_be_backup_name};
 
 const NAMES: [&str; 5] = ["f", "f", "f~", "f.tmp", "g"];
 /// No process has these ids.
@@ -29,7 +30,7 @@ struct ModelRemoval {
     tenure: usize,
     step: usize,
     thread: u32,
-    backup: Option<&'static str>,
+    start: SaveStart,
 }
 
 #[derive(Default)]
@@ -47,12 +48,13 @@ impl TenureModel {
         backup: Option<&'static str>,
     ) -> ModelFile {
         let file = self.files.remove(name).unwrap();
-        if backup.is_none_or(|to| may_be_backup_name(name.as_bytes(), to.as_bytes())) {
+        let backup = backup.map(|to| EntryName::new(to).unwrap());
+        if let Some(start) = SaveStart::of(&EntryName::new(name).unwrap(), backup.as_ref()) {
             let removal = ModelRemoval {
                 tenure: file.tenure,
                 step: self.step,
                 thread,
-                backup,
+                start,
             };
             self.removals.insert(name, removal);
         }
@@ -61,8 +63,7 @@ impl TenureModel {
 
     fn create(&mut self, name: &'static str, thread: u32) {
         let is_save = |removal: &ModelRemoval| {
-            let is_backup = |to: &str| is_backup_name(name.as_bytes(), to.as_bytes());
-            removal.thread == thread && removal.backup.is_none_or(is_backup)
+            removal.thread == thread && removal.start != SaveStart::PossibleBackup
         };
         let saved = self.removals.remove(name).filter(is_save);
         let tenure = saved.map_or(self.step, |removal| removal.tenure);
@@ -77,16 +78,13 @@ impl TenureModel {
 
     fn rename(&mut self, from: &'static str, to: &'static str, thread: u32) {
         let file = self.vacate(from, thread, Some(to));
-        let candidate = SaveCandidate {
-            name: from.as_bytes(),
-            is_young: file.created.is_some(),
-        };
+        let from = EntryName::new(from).unwrap();
+        let candidate = SaveCandidate::new(&from, file.created.map(|_| 0));
         let name = EntryName::new(to).unwrap();
         let is_save = |removal: &ModelRemoval| {
-            let backup = removal.backup.map(|backup| EntryName::new(backup).unwrap());
             let existed = file.created < Some(removal.step);
             removal.thread == thread
-                || existed && candidate.saves_after(&name, backup.as_ref(), existed)
+                || existed && candidate.saves_after(&name, removal.start, existed)
         };
         let after_removal = self
             .removals

@@ -11,13 +11,13 @@ use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_model::record::change::{MetadataUpdate, PENDING_DOT, RecordChange};
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::saves::names::{is_generated_name, is_temporary_name, temporary_originals};
 use rustix::fs::RenameFlags;
 
 use super::{JournalTail, PreviousRunState, RecoveredFile, ReplayInput};
 use crate::committing::commit::WriteBase;
 use crate::error::VolumeError;
 use crate::inodes::inode::InodeAttr;
-use crate::inodes::save_names::{is_generated_name, is_temporary_name, temporary_originals};
 use crate::journal::entry::patches_of;
 use crate::journal::{JournalEntry, JournalPatch};
 use crate::local::{LocalName, LocalParent, LocalTree};

@@ -12,11 +12,11 @@ use cellfs_model::record::model::Record;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::tree_difference::{DifferingEntry, walk_difference};
 use cellfs_model::record::{RecordResult, RecordStore, conflict, git_commit, trie};
+use cellfs_programs::saves::names::is_unfinished_name;
 use cellfs_storage::git::objects::ObjectStore;
 
 use crate::VolumeResult;
 use crate::history::view::{HeadInfo, View};
-use crate::inodes::save_names::is_unfinished_name;
 use crate::removal::kept::{contents_of, walk_records};
 use crate::removal::select::logs_of;
 use crate::removal::{HistoryRemover, git_blob};

@@ -17,9 +17,9 @@ use cellfs_base::format;
 use cellfs_base::id::FileId;
 use cellfs_base::path::VolumePath;
 use cellfs_base::state_file::StateFormat;
+use cellfs_programs::saves::names::is_transient_path;
 use cellfs_volume::VolumeResult;
 use cellfs_volume::history::paths::{ViewPathResolver, is_below};
-use cellfs_volume::inodes::save_names::is_transient_path;
 use cellfs_volume::large::LargeFileChanges;
 
 use crate::copies::rules::claims::KeepStance;

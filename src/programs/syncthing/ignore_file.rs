@@ -37,7 +37,8 @@ fn matches_path(line: &str, path: &[EntryName]) -> bool {
 }
 
 /// `path` starts at the shared directory, whose `.stignore` has the text `rules`.
-pub(super) fn holds_back(rules: &str, path: &[EntryName]) -> bool {
+#[must_use]
+pub fn holds_back(rules: &str, path: &[EntryName]) -> bool {
     let is_own = |top: &EntryName| OWN_NAMES.iter().any(|own| matches_name(own, top));
     if path.first().is_some_and(is_own) || matches_path(TEMPORARY_NAMES, path) {
         return true;

@@ -2,27 +2,31 @@
 //!
 //! A query reads only the names that have changed since the last one.
 
+pub mod ignore_file;
+
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bstr::ByteSlice;
+use cellfs_base::id::Oid;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_base::sync::lock;
-use cellfs_storage::git::objects::LayeredStore;
+use cellfs_model::record::cache::TrieCache;
+use cellfs_model::record::state::{NameEntry, RecordState};
+use cellfs_model::record::{RecordResult, RecordStore, trie};
+use cellfs_storage::git::objects::{LayeredStore, MemoryStore};
 
-use super::{HistoryResult, HistoryTip, VolumeHistory};
-use crate::merge::trash::is_trash;
-use crate::record::state::NameEntry;
-use crate::record::trie;
+use crate::trash::is_trash;
 
 /// Syncthing works in a directory only while the directory has an entry with this name.
 pub const SYNCTHING_MARKER: &str = ".stfolder";
-const CONFLICT_INFIX: &str = ".sync-conflict-";
+pub(crate) const CONFLICT_INFIX: &str = ".sync-conflict-";
 
-/// Syncthing's names in one state.
-#[derive(Debug)]
-pub(super) struct SyncthingNames {
-    tip: HistoryTip,
+/// Syncthing's names in one volume, as of the last query.
+#[derive(Debug, Default)]
+pub struct SyncthingIndex {
+    /// The trie of all names at that time, and the objects that hold it.
+    last: Option<(Oid, Arc<MemoryStore>)>,
     entries: BTreeSet<NameEntry>,
 }
 
@@ -59,19 +63,19 @@ fn holds_discarded_files(dir: &VolumePath) -> bool {
     false
 }
 
-impl VolumeHistory {
-    fn update_syncthing_names(
-        &self,
-        before: Option<SyncthingNames>,
-        now: &HistoryTip,
-    ) -> HistoryResult<SyncthingNames> {
-        let old_tip = before.as_ref().map_or(now, |before| &before.tip);
-        let both = LayeredStore::new(old_tip.stage.clone(), now.stage.clone());
-        let src = self.source(&both);
-        let (old_root, mut entries) = match before {
-            Some(before) => (before.tip.state.names, before.entries),
-            None => (trie::empty::<NameEntry>(src)?, BTreeSet::new()),
-        };
+impl SyncthingIndex {
+    /// Follows the names to the trie `root`. After a failure, the next call reads all names.
+    fn update(
+        &mut self,
+        root: Oid,
+        stage: &Arc<MemoryStore>,
+        cache: &TrieCache,
+    ) -> RecordResult<()> {
+        let Self { last, mut entries } = std::mem::take(self);
+        let old_stage = last.as_ref().map_or(stage, |(_, stage)| stage);
+        let both = LayeredStore::new(old_stage.clone(), stage.clone());
+        let src = RecordStore::new(&both, cache);
+        let old_root = last.map_or_else(|| trie::empty::<NameEntry>(src), |(root, _)| Ok(root))?;
 
         let mut note = |entry: NameEntry, row: &[Option<&NameEntry>]| {
             if row[1].is_none() {
@@ -81,29 +85,30 @@ impl VolumeHistory {
             }
             Ok(())
         };
-        trie::visit_differing(src, &[old_root, now.state.names], &mut note)?;
-        let tip = now.clone();
-        Ok(SyncthingNames { tip, entries })
+        trie::visit_differing(src, &[old_root, root], &mut note)?;
+        self.last = Some((root, stage.clone()));
+        self.entries = entries;
+        Ok(())
     }
 
-    /// Lists Syncthing's files outside the trash.
+    /// Lists Syncthing's files outside the trash, in a state whose objects `stage` has.
     ///
     /// # Errors
     /// Fails if the records cannot be read.
-    pub fn list_syncthing_files(&self, now: &HistoryTip) -> HistoryResult<SyncthingFiles> {
-        // The lock keeps concurrent queries from reading all names again.
-        let mut known = lock(&self.caches.syncthing_names);
+    pub fn list_files(
+        &mut self,
+        state: &RecordState,
+        stage: &Arc<MemoryStore>,
+        cache: &TrieCache,
+    ) -> RecordResult<SyncthingFiles> {
         // A cut may have removed the earlier state.
-        let names = self
-            .update_syncthing_names(known.take(), now)
-            .or_else(|_| self.update_syncthing_names(None, now))?;
-        let entries = known.insert(names).entries.clone();
-        drop(known);
+        self.update(state.names, stage, cache)
+            .or_else(|_| self.update(state.names, stage, cache))?;
 
-        let src = self.source(&*now.stage);
+        let src = RecordStore::new(&**stage, cache);
         let mut files = SyncthingFiles::default();
-        for entry in entries {
-            let dir = now.state.directory_path(src, entry.parent)?;
+        for entry in &self.entries {
+            let dir = state.directory_path(src, entry.parent)?;
             if holds_discarded_files(&dir) {
                 continue;
             }

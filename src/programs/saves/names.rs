@@ -1,41 +1,38 @@
 //! Recognizes the names that programs give to the extra files of a save. All functions are pure.
+//!
+//! The export has lists of its own, because the ids of its commits depend on them.
 
 use bstr::ByteSlice;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::databases::database_name;
 
-/// The prefix and suffix that editors put around a document's name for a backup, a lock, an undo
-/// history or unsaved changes.
-const COMPANION_MARKS: [(&str, &str); 9] = [
-    ("", "~"),
-    // exiftool
-    ("", "_original"),
-    ("", ".un~"),
-    ("", ".save"),
-    ("", ".kate-swp"),
-    ("", "___jb_tmp___"),
-    ("", "___jb_old___"),
-    ("#", "#"),
-    (".#", ""),
-];
+use crate::syncthing::CONFLICT_INFIX;
 
-/// Endings of files that get their real name when complete, beside those of temporary names.
-const UNFINISHED_SUFFIXES: [&str; 9] = [
-    ".lock",
-    ".part",
-    ".partial",
-    ".filepart",
-    ".crdownload",
-    ".download",
-    ".swap",
-    ".crswap",
-    ".incomplete",
-];
-/// No document's name ends in one of these marks. Blender, for example, saves through `NAME@`.
-const UNFINISHED_MARKS: &[u8] = b"~@_#$+=";
+// In a pattern, the star stands for the document's name or for any other text.
+
+/// An earlier version of the document. exiftool writes `NAME_original`.
+const EARLIER_VERSIONS: &str = "*~ *_original *.save";
+/// A lock, an undo history or unsaved changes.
+const WORKING_FILES: &str = "*.un~ *.kate-swp *___jb_tmp___ *___jb_old___ #*# .#*";
+/// A file that its program will rename. exiftool writes `NAME_exiftool_tmp`, and metaflac `NAME.metadata_edit`.
+const TEMPORARY_FILES: &str = "*.new *.temp *_tmp *-tmp *.metadata_edit";
+/// Other files that get their real name when complete. Blender, for example, saves through `NAME@`.
+const UNFINISHED_FILES: &str = "tmp* *tmp *.TMP *~ *@ *_ *# *$ *+ *= *.lock *.part *.partial *.filepart \
+                                *.crdownload *.download *.swap *.crswap *.incomplete";
+/// Words that editors and tools add to the name of a backup.
+const BACKUP_WORDS: &str = "bak backup old orig original save swp temp tmp";
 
 /// Begins the name under which an adoption copies a file. Even a protected volume lets such a file go.
 pub const ADOPTION_PREFIX: &str = "cellfs-adopting-";
+
+/// Returns what the star stands for, in each pattern that matches a name.
+fn match_patterns<'a>(patterns: &'a str, name: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    patterns.split(' ').filter_map(move |pattern| {
+        let (prefix, suffix) = pattern.split_once('*')?;
+        name.strip_prefix(prefix.as_bytes())?
+            .strip_suffix(suffix.as_bytes())
+    })
+}
 
 /// Programs hide an extra file behind a dot, unless the document's name has the dot already.
 fn with_and_without_dot(name: &[u8]) -> impl Iterator<Item = &[u8]> {
@@ -44,16 +41,70 @@ fn with_and_without_dot(name: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Returns the names of the documents for which an editor would create the file `name`.
 pub fn companion_originals(name: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let marked = COMPANION_MARKS.iter().filter_map(move |(prefix, suffix)| {
-        name.strip_prefix(prefix.as_bytes())?
-            .strip_suffix(suffix.as_bytes())
-    });
+    let marked = match_patterns(EARLIER_VERSIONS, name).chain(match_patterns(WORKING_FILES, name));
     // vim counts down from `.swp` for further swap files, and tests the directory with `.swx`.
     let swapped = match name {
         [original @ .., b'.', b's', b'w', b'g'..=b'p' | b'x'] => Some(original),
         _ => None,
     };
     marked.chain(swapped).flat_map(with_and_without_dot)
+}
+
+/// Returns whether a companion file holds an earlier version of its document.
+#[must_use]
+pub fn is_earlier_version(name: &[u8]) -> bool {
+    match_patterns(EARLIER_VERSIONS, name).next().is_some()
+}
+
+/// Returns whether `to` is `name` with the mark of a backup. The same name in another directory, a
+/// rotated log and a name with a date are all the document's new name.
+#[must_use]
+pub fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
+    // Syncthing puts its mark before the extension.
+    let stem = name.rsplit_once_str(".").map_or(name, |(stem, _)| stem);
+    if to
+        .strip_prefix(stem)
+        .is_some_and(|rest| rest.starts_with_str(CONFLICT_INFIX))
+    {
+        return true;
+    }
+
+    let Some(start) = to.find(name) else {
+        return false;
+    };
+    let (prefix, rest) = to.split_at(start);
+    let suffix = rest.strip_prefix(name).unwrap_or(rest);
+    let is_backup_word = |word: &[u8]| {
+        BACKUP_WORDS
+            .split(' ')
+            .any(|w| word.eq_ignore_ascii_case(w.as_bytes()))
+    };
+    let mut words = suffix.split(|byte| !byte.is_ascii_alphabetic());
+    matches!(prefix.first(), Some(b'.' | b'#' | b'~'))
+        || suffix.contains(&b'~')
+        || words.any(is_backup_word)
+}
+
+/// Returns whether a rename only gives a name a number or a date, or changes them, as the rotation of a log does.
+#[must_use]
+pub fn is_rotated_name(name: &[u8], to: &[u8]) -> bool {
+    let is_separator = |letter| matches!(letter, '.' | '-' | '_');
+    let is_of_suffix = |letter: char| letter.is_ascii_digit() || is_separator(letter);
+    let stem = name.trim_end_with(is_of_suffix);
+    let has_suffix = match to.strip_prefix(stem) {
+        Some([first, .., last]) => is_separator(char::from(*first)) && last.is_ascii_digit(),
+        _ => false,
+    };
+    // A temporary file often has the final name and a process id.
+    has_suffix && to.trim_end_with(is_of_suffix) == stem && !name.starts_with(to)
+}
+
+/// Returns whether `to` may be a backup of `name`. Office programs draw a temporary name, and Blender appends a digit.
+/// Such a name counts only if a temporary file that existed already takes the place of the document.
+pub(super) fn may_be_backup_name(name: &[u8], to: &[u8]) -> bool {
+    is_backup_name(name, to)
+        || is_temporary_name(to)
+        || matches!(to.strip_prefix(name), Some([b'0'..=b'9']))
 }
 
 /// Returns whether a word looks like the part of a name that `mkstemp` fills in.
@@ -86,7 +137,8 @@ fn is_default_template(name: &[u8]) -> bool {
 }
 
 /// Returns whether a name is of the kind that a program makes up for one save, and never uses again.
-pub(crate) fn is_generated_name(name: &[u8]) -> bool {
+#[must_use]
+pub fn is_generated_name(name: &[u8]) -> bool {
     match (name.rsplit_once_str("."), name) {
         _ if is_default_template(name) => true,
         (Some((_, extension)), _) => {
@@ -101,31 +153,19 @@ pub(crate) fn is_generated_name(name: &[u8]) -> bool {
 }
 
 /// Returns whether a name is of the kind that programs choose for a file that they will rename.
-pub(crate) fn is_temporary_name(name: &[u8]) -> bool {
+#[must_use]
+pub fn is_temporary_name(name: &[u8]) -> bool {
     let mut extensions = name.split(|byte| *byte == b'.').skip(1);
     is_generated_name(name)
         || name == b"tmp"
-        || name.ends_with(b".new")
-        || name.ends_with(b".temp")
-        // exiftool writes `NAME_exiftool_tmp`, and metaflac `NAME.metadata_edit`.
-        || name.ends_with(b"_tmp")
-        || name.ends_with(b"-tmp")
-        || name.ends_with(b".metadata_edit")
+        || match_patterns(TEMPORARY_FILES, name).next().is_some()
         || extensions.any(|extension| extension.starts_with(b"tmp") && extension != b"tmpl")
 }
 
 /// Returns whether a file of this name is likely to be renamed to the name of a document.
-pub(crate) fn is_unfinished_name(name: &[u8]) -> bool {
-    is_temporary_name(name)
-        || name.starts_with(b"tmp")
-        || name.ends_with(b"tmp")
-        || name.ends_with(b".TMP")
-        || name
-            .last()
-            .is_some_and(|last| UNFINISHED_MARKS.contains(last))
-        || UNFINISHED_SUFFIXES
-            .iter()
-            .any(|suffix| name.ends_with_str(suffix))
+#[must_use]
+pub fn is_unfinished_name(name: &[u8]) -> bool {
+    is_temporary_name(name) || match_patterns(UNFINISHED_FILES, name).next().is_some()
 }
 
 /// Returns whether programs create and delete a file at this path in their ordinary work.
@@ -147,7 +187,7 @@ pub fn is_transient_path(path: &VolumePath) -> bool {
 }
 
 /// Returns the names that a temporary file such as `.env.tmp` may be meant for.
-pub(crate) fn temporary_originals(name: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn temporary_originals(name: &[u8]) -> impl Iterator<Item = &[u8]> {
     let end = if is_temporary_name(name) {
         name.len()
     } else {
@@ -189,6 +229,17 @@ mod tests {
         for name in [".env", ".env.example", ".env.swf", ".env.local"] {
             assert!(!leads_to(name, ".env"), "{name}");
         }
+    }
+
+    #[test]
+    fn only_a_number_or_a_date_marks_a_rotation() {
+        let is_rotation = |from: &str, to: &str| is_rotated_name(from.as_bytes(), to.as_bytes());
+        assert!(is_rotation("app.log", "app.log.1"));
+        assert!(is_rotation("app.log.9", "app.log.10"));
+        assert!(is_rotation("app.log", "app.log-2026-01-31_12"));
+        assert!(!is_rotation("part-1.4711", "part-1"));
+        assert!(!is_rotation("song", "song.mp3"));
+        assert!(!is_rotation("app.log.1", "app.log"));
     }
 
     #[test]
