@@ -221,7 +221,7 @@ impl Services {
             let survivors = service!(SurvivorFinder [members, objects, inventory, keep, surveyor]);
             let taker = service!(ContentTaker [
                 members, roles, volumes, objects, placement, scrub, replication, transfers,
-                promise_book, holdings
+                promise_book, holdings, keep
             ]);
             let losses = service!(LossFinder [
                 members, roles, volumes, scrub, holdings, survivors

@@ -18,7 +18,7 @@ use futures::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::holdings::{self, HoldingCheck, HoldingFinder};
+use super::holdings::{HoldingCheck, HoldingFinder};
 use super::reports::{HealthColor, HealthReason};
 use super::search::{ContentSafety, CopySearch};
 use super::survivors::{FileSelection, SurvivorFinder};
@@ -179,23 +179,18 @@ impl AvailabilityCheck {
         {
             // One silent member must not hide the answers of the other members.
             let asked = FanOut::new(connected, |peer| async move {
-                let peer = [*peer];
                 let asking = self
                     .holdings
-                    .ask_members(volume, batch, HoldingCheck::LookUp, &peer);
-                limit_silence(timeouts::PROMPT_ANSWER, asking)
-                    .await
-                    .unwrap_or_default()
+                    .ask_member(volume, batch, HoldingCheck::LookUp, *peer);
+                let answer = limit_silence(timeouts::PROMPT_ANSWER, asking).await;
+                answer.ok().flatten().unwrap_or_default()
             });
             let columns = asked.all().await;
             for (at, name) in batch.iter().enumerate() {
-                let answer = |(peer, column): &(&NodeId, Vec<holdings::MemberHoldings>)| {
-                    (
-                        **peer,
-                        column.get(at).and_then(|answers| answers.first()?.1),
-                    )
-                };
-                let answers: Vec<_> = columns.iter().map(answer).collect();
+                let answers = columns
+                    .iter()
+                    .map(|(peer, column)| (**peer, column.get(at).copied()));
+                let answers: Vec<_> = answers.collect();
                 let is_arriving = name.head().is_some_and(|head| arriving.contains(&head));
                 let wanted = if is_arriving || !lacking[name].0.kind.rules().spreads_by_itself {
                     1

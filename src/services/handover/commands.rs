@@ -60,7 +60,8 @@ impl HandoverService {
         });
         self.forgetting.serve_commands(table);
         table.add(self, |this, HandoverCommand { node }| async move {
-            Ok(this.giver.progress_of(this.find_subject(node)?).await)
+            let status = this.giver.status_of(this.find_subject(node)?).await;
+            Ok(status.map(|status| status.progress))
         });
         table.add(self, |this, LossesCommand { node }| async move {
             this.losses.list_losses(this.find_subject(node)?).await

@@ -60,6 +60,14 @@ pub(crate) fn is_held(answers: &MemberHoldings) -> bool {
         .any(|(_, holding)| *holding > Some(CopyHolding::Incomplete))
 }
 
+/// Counts the members that retain the content. A cache can drop its copy at any time.
+pub(super) fn count_keepers(answers: &MemberHoldings) -> usize {
+    let holdings = answers.iter().map(|(_, holding)| *holding);
+    holdings
+        .filter(|holding| *holding == Some(CopyHolding::Retained))
+        .count()
+}
+
 impl HoldingFinder {
     /// Returns the manifest head under which this node knows content. Blocking.
     pub(crate) fn find_head(&self, volume: &Arc<Volume>, name: &ContentName) -> Option<Oid> {
@@ -151,7 +159,8 @@ impl HoldingFinder {
         all
     }
 
-    async fn ask_member(
+    /// Asks one member about at most [`BATCH_MAX`] pieces of content.
+    pub(super) async fn ask_member(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
         contents: &[ContentName],

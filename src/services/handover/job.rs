@@ -17,6 +17,7 @@ use tokio::time::sleep;
 use super::pass::{ContentGiver, HandedCopies};
 use super::reports::{HandoverProgress, HandoverStatus};
 use super::rules::{HandoverGoal, HandoverWait, WaitVerdict};
+use super::survivors::FileSelection;
 use super::wire::HandoverRequest;
 use crate::blocking::Blocking;
 use crate::inventory::kinds::CopyHolding;
@@ -75,7 +76,9 @@ impl ContentGiver {
     fn resume_keeping(&self) -> CommandResult<()> {
         self.objects.sync.changed.notify_one();
         for volume in self.volumes.all() {
-            let items = self.survivors.list_survivors(&volume)?;
+            let items = self
+                .survivors
+                .list_survivors(&volume, FileSelection::With)?;
             if !self.keep.keeps_all_objects(&volume) {
                 continue;
             }
@@ -91,17 +94,12 @@ impl ContentGiver {
     }
 
     /// Returns the state of a member's handover, or `None` if the member cannot be asked.
-    async fn status_of(&self, subject: NodeId) -> Option<HandoverStatus> {
+    pub(super) async fn status_of(&self, subject: NodeId) -> Option<HandoverStatus> {
         if subject == self.members.id() {
             Some(self.own_status())
         } else {
             Some(self.members.call(subject, &HandoverRequest).await.ok()?.0)
         }
-    }
-
-    /// Returns the progress of a member's handover, or `None` if the member cannot be asked.
-    pub(crate) async fn progress_of(&self, subject: NodeId) -> Option<HandoverProgress> {
-        Some(self.status_of(subject).await?.progress)
     }
 
     /// Waits until other members have promised to keep everything that `subject` holds. The error says

@@ -24,7 +24,7 @@ use cellfs_volume::Volume;
 use tokio::sync::Notify;
 
 use super::holdings::{self, HoldingCheck, HoldingFinder};
-use super::survivors::SurvivorFinder;
+use super::survivors::{FileSelection, SurvivorFinder};
 use super::wire::ContentName;
 use crate::blocking::Blocking;
 use crate::inventory::kinds::CopyHolding;
@@ -115,7 +115,7 @@ impl LastCopyGuard {
             if own.large_files().cached_only_files().is_empty() {
                 return Ok(Vec::new());
             }
-            let mut items = this.survivors.list_survivors(own)?;
+            let mut items = this.survivors.list_survivors(own, FileSelection::With)?;
             items.retain(|item| item.own_holding(own) == CopyHolding::Cached);
             Ok(items)
         });
@@ -132,15 +132,10 @@ impl LastCopyGuard {
             .holdings
             .ask_members(volume, &names, HoldingCheck::LookUp, &members)
             .await;
-        let is_kept = |answers: &holdings::MemberHoldings| {
-            answers
-                .iter()
-                .any(|(_, holding)| *holding == Some(CopyHolding::Retained))
-        };
         let last = names
             .iter()
             .zip(&answers)
-            .filter(|(_, answers)| !is_kept(answers));
+            .filter(|(_, answers)| holdings::count_keepers(answers) == 0);
         let heads: Vec<_> = last.filter_map(|(name, _)| name.head()).collect();
         let own = volume.clone();
         self.blocking(move |_| {

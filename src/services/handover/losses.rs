@@ -188,7 +188,7 @@ impl LossFinder {
         others.retain(|other| *other != subject);
         let files = self.holdings.select_files(volume, &others, 2).await;
         let listed = self.blocking_with(volume, move |this, own| {
-            let mut items = this.survivors.list_some_survivors(own, files)?;
+            let mut items = this.survivors.list_survivors(own, files)?;
             items.retain(|item| item.kind.rules().is_synced);
             items.sort_by_key(|item| item.kind);
             Ok(items)
@@ -204,11 +204,7 @@ impl LossFinder {
             let mut last = Vec::new();
             for (item, mut answers) in items.into_iter().zip(answers) {
                 answers.push((this.members.id(), Some(item.own_holding(own))));
-                // A cache can drop its copy at any time.
-                let keepers = answers
-                    .iter()
-                    .filter(|(_, holding)| *holding == Some(CopyHolding::Retained));
-                if holdings::is_held(&answers) && keepers.count() < 2 {
+                if holdings::is_held(&answers) && holdings::count_keepers(&answers) < 2 {
                     last.push(item);
                 }
             }
@@ -339,7 +335,7 @@ impl LossFinder {
                 files = self.holdings.select_files(&volume, &others, 1).await;
             }
             let listed = self.blocking_with(&volume, move |this, own| {
-                let mut items = this.survivors.list_some_survivors(own, files)?;
+                let mut items = this.survivors.list_survivors(own, files)?;
                 items.retain(|item| (item.own_holding(own) != CopyHolding::Incomplete) == is_own);
                 items.sort_by_key(|item| item.kind);
                 Ok(items)

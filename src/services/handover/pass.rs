@@ -30,7 +30,7 @@ use tokio::time::sleep;
 use super::holdings::{HoldingCheck, HoldingFinder, MemberHoldings};
 use super::reports::HandoverStatus;
 use super::rules::{HandoverCandidate, HandoverObstacle, HandoverStep, PassEnd, next_step};
-use super::survivors::SurvivorFinder;
+use super::survivors::{FileSelection, SurvivorFinder};
 use super::wire::{BATCH_MAX, CommitHolding, CommitsRequest, ContentName, TakeAnswer, TakeOffer};
 use crate::blocking::Blocking;
 use crate::copies::keep::KeepService;
@@ -661,7 +661,7 @@ impl ContentGiver {
             (volume.flush_path(&VolumePath::default()))?;
         }
 
-        let items = self.survivors.list_survivors(volume)?;
+        let items = self.survivors.list_survivors(volume, FileSelection::With)?;
         let cell = self.placement.cell_snapshot()?;
         let placement = self.placement.volume_placement(&cell, volume.name());
         let describe = |item: InventoryItem| -> VolumeResult<Option<HeldCopy>> {

@@ -94,12 +94,7 @@ impl SurvivorFinder {
 
     /// Lists all content whose rules say `must_survive`, wherever it is. The versions of a file follow
     /// each other, latest first.
-    pub(crate) fn list_survivors(&self, volume: &Arc<Volume>) -> CommandResult<Vec<InventoryItem>> {
-        self.list_some_survivors(volume, FileSelection::With)
-    }
-
-    /// Like [`Self::list_survivors`].
-    pub(crate) fn list_some_survivors(
+    pub(crate) fn list_survivors(
         &self,
         volume: &Arc<Volume>,
         files: FileSelection,

@@ -11,12 +11,13 @@ use cellfs_base::stamp::Dot;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::transfer::{DownloadPurpose, TransferService};
 use cellfs_storage::chunk::Sha256;
-use cellfs_volume::{Volume, VolumeResult};
+use cellfs_volume::Volume;
 use tokio::time::Instant;
 
 use super::holdings::HoldingFinder;
 use super::wire::{CommitHolding, TakeAnswer, TakeOffer};
 use crate::blocking::Blocking;
+use crate::copies::keep::KeepService;
 use crate::copies::placement::PlacementService;
 use crate::copies::promises::book::PromiseBook;
 use crate::copies::scrub::ScrubService;
@@ -38,6 +39,7 @@ pub(crate) struct ContentTaker {
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) objects: Arc<ObjectService>,
+    pub(crate) keep: Arc<KeepService>,
     pub(crate) placement: Arc<PlacementService>,
     pub(crate) scrub: Arc<ScrubService>,
     pub(crate) replication: Arc<ReplicationService>,
@@ -139,7 +141,7 @@ impl ContentTaker {
         let end = Instant::now() + LONG_POLL;
         let check = || async {
             let kept = self.blocking_with(&volume, move |this, volume| {
-                Ok(this.placement.retain_if_complete(volume, head)?)
+                Ok(this.keep.retain_if_complete(volume, head)?)
             });
             let kept = kept.await;
             (kept != Ok(false) || Instant::now() >= end).then_some(kept)
@@ -166,52 +168,45 @@ impl ContentTaker {
             .holdings
             .find_head(volume, &offer.content)
             .ok_or_else(|| CommandError::failed("it has another manifest for that content"))?;
-        let start = || -> VolumeResult<bool> {
-            let manifest = volume.large_files().manifest_head(&head)?;
-            if !is_object {
-                volume.remover().check_large_not_purged(&manifest.sha256)?;
-            }
-            let is_complete = own_holding(volume, &head) != CopyHolding::Incomplete;
-            let mut running = self.transfers.status().downloads.into_iter();
-            if !is_complete && !running.any(|download| download.head == head) {
-                let missing = volume.large_files().missing_chunks(&head, usize::MAX)?;
-                let bytes: u64 = missing
-                    .iter()
-                    .map(|missing| u64::from(missing.chunk.len))
-                    .sum();
-                let room = self.placement.measure_room()?;
-                if bytes > room.free.saturating_sub(room.reserve) {
-                    return Ok(false);
-                }
-            }
-            let index = self.volumes.large_file_index(volume);
-            index
-                .and_then(|index| index.insert_heads([head].into_iter()))
-                .map_err(std::io::Error::other)?;
-            if offer.is_upload {
-                let _eviction_guard = volume.large_files().block_eviction();
-                volume.note_upload(manifest.sha256);
-            }
-            volume.large_files().unmark_cached(&[head])?;
-            if !is_complete {
-                let purpose = if offer.is_current {
-                    DownloadPurpose::Rebalance
-                } else {
-                    DownloadPurpose::OldVersion
-                };
-                let base = offer
-                    .base
-                    .map(Oid::from)
-                    .filter(|base| volume.large_files().is_retained(base));
-                self.transfers
-                    .keep_for(purpose, volume.name(), vec![(head, base)]);
-            }
-            Ok(true)
-        };
-        if start()? {
-            Ok(head)
-        } else {
-            Err(CommandError::failed("its disk has no room"))
+        let manifest = volume.large_files().manifest_head(&head)?;
+        if !is_object {
+            volume.remover().check_large_not_purged(&manifest.sha256)?;
         }
+        let is_complete = own_holding(volume, &head) != CopyHolding::Incomplete;
+        let mut running = self.transfers.status().downloads.into_iter();
+        if !is_complete && !running.any(|download| download.head == head) {
+            let missing = volume.large_files().missing_chunks(&head, usize::MAX)?;
+            let bytes: u64 = missing
+                .iter()
+                .map(|missing| u64::from(missing.chunk.len))
+                .sum();
+            let room = self.placement.measure_room()?;
+            if bytes > room.free.saturating_sub(room.reserve) {
+                return Err(CommandError::failed("its disk has no room"));
+            }
+        }
+        let index = self.volumes.large_file_index(volume);
+        index
+            .and_then(|index| index.insert_heads([head].into_iter()))
+            .map_err(std::io::Error::other)?;
+        if offer.is_upload {
+            let _eviction_guard = volume.large_files().block_eviction();
+            volume.note_upload(manifest.sha256);
+        }
+        volume.large_files().unmark_cached(&[head])?;
+        if !is_complete {
+            let purpose = if offer.is_current {
+                DownloadPurpose::Rebalance
+            } else {
+                DownloadPurpose::OldVersion
+            };
+            let base = offer
+                .base
+                .map(Oid::from)
+                .filter(|base| volume.large_files().is_retained(base));
+            self.transfers
+                .keep_for(purpose, volume.name(), vec![(head, base)]);
+        }
+        Ok(head)
     }
 }

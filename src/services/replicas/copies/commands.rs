@@ -9,7 +9,7 @@ use cellfs_control::command;
 use cellfs_control::table::CommandTable;
 use serde::{Deserialize, Serialize};
 
-use super::placement::{LayoutAction, PlacementService};
+use super::placement::PlacementService;
 use super::reports::{
     LayoutReport, MemberTags, PinReport, PlacementReport, SlotReport, VolumeScrubReport,
 };
@@ -103,13 +103,8 @@ impl PlacementService {
         });
         table.add(self, |this, command| async move { this.pin(command).await });
         table.add(self, |this, tags| async move { this.tags(tags).await });
-        table.add(self, |this, LayoutCommand { change, plan }| async move {
-            let action = if plan {
-                LayoutAction::Plan
-            } else {
-                LayoutAction::Apply
-            };
-            this.change_layout(change, action).await
+        table.add(self, |this, command| async move {
+            this.change_layout(command).await
         });
         table.add(self, |this, ContentSlotCommand(query)| async move {
             this.refresh_claims().await;

@@ -1,8 +1,8 @@
 //! Fetches the content that this node is to keep, and missing content on demand.
 //!
-//! [`rules`] defines the files that the node wants by itself, `state` caches the decisions, and a
-//! `scan` fetches those files after a view has changed. `objects` does the same for objects.
-//! `downloads` fetches the copies that the placement asks for, out of the content that `lookup`
+//! [`rules`] defines the files that the node wants by itself, `state` caches the verdicts, and a
+//! `scan` requests those files after a view has changed. `objects` does the same for objects.
+//! `downloads` queues the copies that must wait their turn, out of the content that `lookup`
 //! and `old_versions` list. The placement's eviction removes unwanted content.
 
 pub(crate) mod contents;
@@ -39,11 +39,13 @@ use cellfs_volume::{Volume, VolumeResult};
 use tokio::sync::Notify;
 
 use self::contents::OldVersions;
+use self::downloads::DownloadQueue;
 use self::local_copies::DownloadDeferral;
-use self::rules::{KeepBasis, PinRules};
+use self::rules::PinRules;
 use self::state::KeepState;
 use super::pass_trigger::PassTrigger;
 use super::promises::book::PromiseBook;
+use super::rules::verdict::KeepBasis;
 use super::scan_queue::ScanQueue;
 use crate::inventory::InventoryService;
 use crate::members::MemberService;
@@ -202,6 +204,8 @@ impl ContentFetcher for PeerContentFetcher {
 pub struct KeepTables {
     volumes: Mutex<BTreeMap<VolumeName, Arc<Mutex<KeepState>>>>,
     old_versions: Mutex<BTreeMap<VolumeName, Arc<OldVersions>>>,
+    /// Held during a pass, so only a thread that may block waits for it.
+    pub(super) downloads: Mutex<DownloadQueue>,
     /// The bytes per second of the last seconds, while the placement's downloads make progress.
     pub(super) download_rate: Mutex<Option<u64>>,
     /// Wakes the eviction when a file is no longer wanted.
@@ -258,7 +262,7 @@ impl KeepService {
     }
 
     /// Marks a file as retained if all its chunks are here. Blocking.
-    pub(crate) fn retain_if_complete(&self, volume: &Volume, head: Oid) -> VolumeResult<bool> {
+    pub fn retain_if_complete(&self, volume: &Volume, head: Oid) -> VolumeResult<bool> {
         // No eviction may remove a shared chunk between the check and the mark.
         let _eviction_guard = volume.large_files().block_eviction();
         let is_complete = volume.large_files().missing_chunks(&head, 1)?.is_empty();

@@ -1,4 +1,4 @@
-//! Fetches the old versions that this node keeps, but has never seen as current ones.
+//! Feeds the queue of downloads with the old versions that this node keeps, but has never seen as current ones.
 //!
 //! A scan finds only the versions of a view. The versions that a node wrote while it was apart arrive
 //! together with their successors, and no view here ever has them. Neither has any view the git-lfs content
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::keep::KeepService;
 use super::keep::contents::StoredItem;
-use super::keep::downloads::{DownloadQueue, MissingCopy, is_running};
+use super::keep::downloads::{MissingCopy, QueueFeeder, is_running};
 use super::pass_trigger::PassTrigger;
 use super::promises::PromiseService;
 use super::rules::claims::ContentKey;
@@ -39,7 +39,7 @@ use crate::volumes::VolumeService;
 const PAUSE_PER_LIST: u32 = 20;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How often running downloads are looked at.
+/// How often the downloads of current content are looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Old versions wait at most this long for the downloads of current content.
 const YIELD_MAX: Duration = Duration::from_secs(60);
@@ -77,9 +77,14 @@ pub(crate) struct OldVersionTables {
 #[derive(Debug, Default)]
 struct SourceAnswers {
     members: Vec<NodeId>,
-    is_obtainable: HashMap<Oid, bool>,
-    /// The content that pointers name, and that none of the members knows.
-    never_uploaded: HashSet<(VolumeName, [u8; 32])>,
+    /// By content and manifest head. Without a head, none of the members knows the content that pointers name.
+    is_obtainable: HashMap<(ContentKey, Option<Oid>), bool>,
+}
+
+impl SourceAnswers {
+    fn get(&self, copy: &MissingCopy) -> Option<bool> {
+        self.is_obtainable.get(&(copy.key, copy.item.head)).copied()
+    }
 }
 
 impl OldVersionFetcher {
@@ -90,7 +95,7 @@ impl OldVersionFetcher {
     }
 
     /// Returns the wanted versions that this node has not retained, or whose copy is damaged. Blocking.
-    fn list_missing(&self, volume: &Arc<Volume>) -> VolumeResult<Vec<StoredItem>> {
+    fn list_missing(&self, volume: &Arc<Volume>) -> VolumeResult<Vec<MissingCopy>> {
         let large = volume.large_files();
         let mut damaged = lock(&*self.keep.keep_state(volume)?).damaged.clone();
         damaged.retain(|head| super::scrub::is_damaged(volume, head));
@@ -109,7 +114,16 @@ impl OldVersionFetcher {
         }
         items.retain(is_missing);
         lock(&self.state.lists).insert(volume.name().clone(), (heads, items.clone()));
-        Ok(items)
+
+        let volume_hash: [u8; 32] = blake3::hash(volume.name().as_str().as_bytes()).into();
+        let describe = |item: StoredItem| MissingCopy {
+            volume: volume.clone(),
+            key: ContentKey::new(&volume_hash, &item.sha256),
+            item,
+            copies: 1,
+            is_new: false,
+        };
+        Ok(items.into_iter().map(describe).collect())
     }
 
     /// Returns how many old versions this node has yet to get from the connected members, or `None` if
@@ -125,14 +139,9 @@ impl OldVersionFetcher {
                 // The job reports a history that cannot be read.
                 let missing = this.list_missing(&volume).unwrap_or_default();
                 let answers = lock(&this.state.answers);
-                let is_lost = |item: &StoredItem| match &item.head {
-                    _ if answers.members != members => false,
-                    Some(head) => answers.is_obtainable.get(head) == Some(&false),
-                    None => answers
-                        .never_uploaded
-                        .contains(&(volume.name().clone(), item.sha256)),
-                };
-                count += missing.iter().filter(|item| !is_lost(item)).count() as u64;
+                let is_current = answers.members == members;
+                let is_lost = |copy: &MissingCopy| is_current && answers.get(copy) == Some(false);
+                count += missing.iter().filter(|copy| !is_lost(copy)).count() as u64;
             }
             Ok(count)
         });
@@ -142,13 +151,12 @@ impl OldVersionFetcher {
     /// The job. It runs a round after each change of a view, of the rules or of the connections, and
     /// after a git-lfs upload to any member.
     pub(crate) async fn run(self: Arc<Self>) {
-        let queue = Arc::new(Mutex::new(DownloadQueue::default()));
         let mut retry_delay = RETRIES.first;
         let mut retry_at = Instant::now() + retry_delay;
         loop {
             let is_retry = retry_at <= Instant::now();
             let has_new_uploads = self.passes.sources.take_new_uploads();
-            let round = self.run_round(&queue, is_retry || has_new_uploads);
+            let round = self.run_round(is_retry || has_new_uploads);
             let is_complete = jobs::try_round("cannot fetch old versions", round).await;
             if is_complete == Some(true) {
                 self.passes.sources.old_versions_due.notified().await;
@@ -162,23 +170,13 @@ impl OldVersionFetcher {
                 retry_at = Instant::now() + retry_delay;
             }
             let due = self.passes.sources.old_versions_due.notified();
-            let mut due = std::pin::pin!(timeout_at(retry_at, due));
-            while timeout(POLL_INTERVAL, &mut due).await.is_err() {
-                if !self.advance(&queue).await {
-                    let _due_anyway = due.await;
-                    break;
-                }
-            }
+            let _due_anyway = timeout_at(retry_at, due).await;
         }
     }
 
-    /// Renews the queue, and serves it during the pause that follows. Returns whether the next round can
-    /// wait for a change. With `asks_again`, earlier answers of the members do not count.
-    async fn run_round(
-        self: &Arc<Self>,
-        queue: &Arc<Mutex<DownloadQueue>>,
-        asks_again: bool,
-    ) -> CommandResult<bool> {
+    /// Renews the downloads, and pauses. Returns whether the next round can wait for a change.
+    /// With `asks_again`, earlier answers of the members do not count.
+    async fn run_round(self: &Arc<Self>, asks_again: bool) -> CommandResult<bool> {
         let members = self.connected();
         let mut listing = Duration::ZERO;
         let mut is_complete = true;
@@ -205,34 +203,34 @@ impl OldVersionFetcher {
             listing += began.elapsed();
             is_complete &= missing.as_ref().is_some_and(Vec::is_empty);
             let mut missing = missing.unwrap_or_default();
-            self.learn_manifests(volume, &mut missing, asks_again).await;
-            copies.extend(
-                self.find_copies(volume, missing, &members, asks_again)
-                    .await,
-            );
+            self.ask_for_sources(volume, &mut missing, &members, asks_again)
+                .await;
+            let answers = lock(&self.state.answers);
+            missing.retain(|copy| answers.get(copy) == Some(true));
+            copies.extend(missing);
         }
         if is_complete {
             *lock(&self.state.answers) = SourceAnswers::default();
         }
-        if !copies.is_empty() && lock(queue).is_empty() {
-            self.yield_to_current_content().await;
+        if !copies.is_empty() {
+            self.yield_to_current_content().await?;
         }
 
-        let replace = move |this: &Arc<Self>, queue: &Arc<Mutex<DownloadQueue>>| {
+        let replace = move |this: &Arc<Self>| {
+            let mut queue = lock(&this.keep.state.downloads);
             // A purge may have come while the members were asked.
             copies.retain(|copy: &MissingCopy| {
                 let check = |head| copy.volume.check_readable(FileKind::Large, head);
                 copy.item.head.is_some_and(|head| check(head).is_ok())
             });
-            Ok(this.keep.replace_downloads(&mut lock(queue), copies)?)
+            Ok(this
+                .keep
+                .replace_downloads(&mut queue, QueueFeeder::OwnRules, copies)?)
         };
-        self.blocking_with(queue, replace).await?;
+        self.blocking(replace).await?;
+        self.passes.wake.notify_one();
 
-        let rested_at = Instant::now() + (listing * PAUSE_PER_LIST).clamp(PAUSE_MIN, PAUSE_MAX);
-        while self.advance(queue).await && Instant::now() < rested_at {
-            sleep(POLL_INTERVAL).await;
-        }
-        tokio::time::sleep_until(rested_at).await;
+        sleep((listing * PAUSE_PER_LIST).clamp(PAUSE_MIN, PAUSE_MAX)).await;
         Ok(is_complete)
     }
 
@@ -272,26 +270,21 @@ impl OldVersionFetcher {
         }
     }
 
-    /// Gives a head to the content that only pointers name, as far as a connected member knows the content.
-    async fn learn_manifests(
+    /// Finds out which of the missing versions one of `members` has. Gives a head to the content that only pointers
+    /// name, as far as a connected member knows the content.
+    async fn ask_for_sources(
         &self,
         volume: &Arc<Volume>,
-        missing: &mut [StoredItem],
+        missing: &mut [MissingCopy],
+        members: &[NodeId],
         asks_again: bool,
     ) {
-        let key = |sha256| (volume.name().clone(), sha256);
         let mut unknown = Vec::new();
-        for (at, item) in missing
-            .iter()
-            .enumerate()
-            .filter(|(_, item)| item.head.is_none())
-        {
-            if asks_again
-                || !lock(&self.state.answers)
-                    .never_uploaded
-                    .contains(&key(item.sha256))
-            {
-                unknown.push((at, item.sha256));
+        let mut headless = Vec::new();
+        for (at, copy) in missing.iter().enumerate() {
+            if asks_again || lock(&self.state.answers).get(copy).is_none() {
+                unknown.push(at);
+                headless.extend(copy.item.head.is_none().then_some((at, copy.item.sha256)));
             }
         }
 
@@ -304,61 +297,33 @@ impl OldVersionFetcher {
             });
             (at, head.await.ok().flatten())
         };
-        let lookups = futures::stream::iter(unknown).map(learn);
-        let heads: Vec<_> = lookups.buffer_unordered(LOOKUPS_AT_ONCE).collect().await;
-        for (at, head) in heads {
-            missing[at].head = head;
-            if head.is_none() {
-                lock(&self.state.answers)
-                    .never_uploaded
-                    .insert(key(missing[at].sha256));
-            }
+        let lookups = futures::stream::iter(headless).map(learn);
+        let learned: Vec<_> = lookups.buffer_unordered(LOOKUPS_AT_ONCE).collect().await;
+        for (at, head) in learned {
+            missing[at].item.head = head;
+        }
+
+        let heads = HashSet::from_iter(unknown.iter().filter_map(|at| missing[*at].item.head));
+        let found = self.promises.find_obtainable(volume, &heads, members).await;
+        let mut answers = lock(&self.state.answers);
+        for at in unknown {
+            let head = missing[at].item.head;
+            let is_found = head.is_some_and(|head| found.contains(&head));
+            answers
+                .is_obtainable
+                .insert((missing[at].key, head), is_found);
         }
     }
 
-    /// Returns those of the missing versions that one of `members` has.
-    async fn find_copies(
-        &self,
-        volume: &Arc<Volume>,
-        missing: Vec<StoredItem>,
-        members: &[NodeId],
-        asks_again: bool,
-    ) -> Vec<MissingCopy> {
-        let unknown: HashSet<Oid> = {
-            let answers = lock(&self.state.answers);
-            let heads = missing.iter().filter_map(|item| item.head);
-            let is_unknown = |head: &Oid| asks_again || !answers.is_obtainable.contains_key(head);
-            heads.filter(is_unknown).collect()
-        };
-        let found = self
-            .promises
-            .find_obtainable(volume, &unknown, members)
-            .await;
-
-        let mut answers = lock(&self.state.answers);
-        let news = unknown.iter().map(|head| (*head, found.contains(head)));
-        answers.is_obtainable.extend(news);
-        let is_obtainable = |item: &StoredItem| {
-            let answer = item.head.and_then(|head| answers.is_obtainable.get(&head));
-            answer == Some(&true)
-        };
-        let volume_hash = *blake3::hash(volume.name().as_str().as_bytes()).as_bytes();
-        let describe = |item: StoredItem| MissingCopy {
-            volume: volume.clone(),
-            key: ContentKey::new(&volume_hash, &item.sha256),
-            item,
-            copies: 1,
-            is_new: false,
-        };
-        missing
-            .into_iter()
-            .filter(is_obtainable)
-            .map(describe)
-            .collect()
-    }
-
     /// People wait for current content, and an old version then needs only the chunks that differ.
-    async fn yield_to_current_content(&self) {
+    async fn yield_to_current_content(self: &Arc<Self>) -> CommandResult<()> {
+        let has_begun = self.blocking(|this| {
+            Ok(lock(&this.keep.state.downloads).has_work_of(QueueFeeder::OwnRules))
+        });
+        if has_begun.await? {
+            return Ok(());
+        }
+
         let until = Instant::now() + YIELD_MAX;
         let is_busy = || {
             let status = self.transfers.status();
@@ -367,19 +332,6 @@ impl OldVersionFetcher {
         while is_busy() && Instant::now() < until {
             sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// Ends and starts downloads. Returns whether any is left.
-    async fn advance(self: &Arc<Self>, queue: &Arc<Mutex<DownloadQueue>>) -> bool {
-        if lock(queue).is_empty() {
-            return false;
-        }
-        let advance = self.blocking_with(queue, |this, queue| {
-            let mut queue = lock(queue);
-            this.keep.advance_queue(&mut queue)?;
-            Ok(!queue.is_empty())
-        });
-        let is_busy = jobs::try_round("cannot fetch old versions", advance).await;
-        is_busy.unwrap_or(false)
+        Ok(())
     }
 }

@@ -1,12 +1,12 @@
 //! Keeps the number of copies: network, disk and clock for `crate::copies::rules`.
 //!
 //! `facts` builds the layout from the settings. A `pass` over all content publishes this
-//! node's claims, which `exchange` carries to the members, and hands the actions of the
+//! node's claims, which `exchange` carries to the members, and hands the verdicts of the
 //! `planner` to the downloads of `keep` and to `eviction`. `commands`, `report` and `whereabouts`
 //! serve people.
 //!
-//! Invariant: only `PromiseService::drop_copy` removes a retained copy. Tasks: the job for passes
-//! and downloads, and the two for claims, sleep until some content has a number.
+//! Invariant: only `PromiseService::drop_copy` removes a retained copy. Tasks: the two jobs for claims
+//! sleep until some content has a number. So does the job for passes, while no download is queued.
 
 mod commands;
 pub(crate) mod eviction;
@@ -25,7 +25,7 @@ use std::time::Instant;
 
 use cellfs_base::config::NodeOptions;
 use cellfs_base::copy_number::CopyNumber;
-use cellfs_base::id::{NodeId, Oid};
+use cellfs_base::id::NodeId;
 use cellfs_base::jobs;
 use cellfs_base::jobs::Jobs;
 use cellfs_base::sync::lock;
@@ -45,15 +45,6 @@ use crate::members::MemberService;
 use crate::roles::RoleService;
 use crate::settings::SettingsService;
 use crate::volumes::VolumeService;
-
-/// What to do with a change of the layout.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LayoutAction {
-    /// Store the change in the cell's settings.
-    Apply,
-    /// Only estimate what the change would move.
-    Plan,
-}
 
 /// Keeps the cell's number of copies, and drops the copies that this node need not keep.
 pub struct PlacementService {
@@ -133,11 +124,6 @@ impl PlacementService {
     pub fn count_overdue(&self) -> u64 {
         let summary = lock(&self.state.summary);
         summary.as_ref().map_or(0, |summary| summary.overdue)
-    }
-
-    /// See `KeepService::retain_if_complete`.
-    pub fn retain_if_complete(&self, volume: &Volume, head: Oid) -> VolumeResult<bool> {
-        self.keep.retain_if_complete(volume, head)
     }
 
     /// Returns a function listing the manifest heads of the volume's known large files.

@@ -73,7 +73,7 @@ cellfs_base::opaque_debug!(PromiseService);
 pub struct DropCopyError(pub String);
 
 /// The promises that a drop needs, and the members to ask for them.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DropTerms {
     /// The number of promises that the drop needs.
     pub promises: u32,

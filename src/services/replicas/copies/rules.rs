@@ -1,19 +1,19 @@
 //! Decides which nodes keep a large file or an object. No I/O and no clocks.
 //!
 //! [`layout`] ranks the nodes for each slot and picks the owners. [`claims`] is what the nodes tell
-//! each other about their copies. [`plan`] turns both into one node's next action, and [`tally`]
-//! sums them up for reports. `src/services/replicas/copies/placement.rs` runs the actions.
+//! each other about their copies. `plan` applies both to an item, `verdict` says what one node is to do
+//! about the item, and [`tally`] sums the items up for reports.
 //!
 //! Invariant: claims only steer. A copy goes only after the promise machine has collected the
-//! promises that [`plan::PlacementAction::Drop`] names, so a stale layout or a false claim loses
-//! nothing.
+//! promises that a verdict names, so a stale layout or a false claim loses nothing.
 
 pub mod claims;
 pub mod layout;
-pub mod plan;
+pub(crate) mod plan;
 pub mod tally;
 #[cfg(test)]
 mod tests;
+pub(crate) mod verdict;
 
 use std::collections::BTreeMap;
 

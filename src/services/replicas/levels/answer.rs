@@ -160,11 +160,10 @@ impl LevelService {
                 let item = self.item_of_version(&volume, path, head)?;
                 let is_kept = match self.placement.owns_item(&volume, item.as_ref()) {
                     Some(owns) => owns,
-                    None => {
-                        self.keep
-                            .evaluate_keep_rules(&volume, path, &mut paths)?
-                            .is_kept
-                    }
+                    None => self
+                        .keep
+                        .evaluate_keep_rules(&volume, path, &mut paths)?
+                        .is_kept(),
                 };
                 self.content_state(&volume, Some(*head), is_kept, &mut complete)
             }

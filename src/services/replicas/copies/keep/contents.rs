@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use cellfs_base::id::Oid;
 
-use super::rules::KeepBasis;
 use crate::copies::rules::claims::KeepStance;
+use crate::copies::rules::verdict::KeepBasis;
 use crate::copies::rules::{PlacedContent, object_slot};
 use crate::objects::catalog::CatalogEntry;
 
@@ -80,11 +80,16 @@ pub(crate) struct OldVersions {
 }
 
 impl OldVersions {
-    pub(super) fn push(&mut self, item: StoredItem) {
-        let at = self.items.len();
-        self.positions.extend(item.head.zip(Some(at)));
-        self.content_positions.insert(item.sha256, at);
-        self.items.push(item);
+    pub(super) fn new(items: Vec<StoredItem>) -> Self {
+        let heads = items
+            .iter()
+            .zip(0..)
+            .filter_map(|(item, at)| Some((item.head?, at)));
+        Self {
+            positions: heads.collect(),
+            content_positions: items.iter().map(|item| item.sha256).zip(0..).collect(),
+            items,
+        }
     }
 
     pub(crate) fn find(&self, head: &Oid) -> Option<&StoredItem> {

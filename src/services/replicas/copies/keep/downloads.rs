@@ -1,7 +1,8 @@
-//! Fetches the copies that the layout gives this node.
+//! The queue of downloads: the copies that the layout gives this node, and the old versions that the node has missed.
 //!
 //! New content is fetched at once. Content that only moves or heals is fetched a few files at a
 //! time, those with the fewest copies first, at the pace of `--rebalance-rate`. Old versions come last.
+//! The job of the passes advances the queue, also in a cell without a number of copies.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -45,6 +46,15 @@ fn has_room(count: usize, bytes: u64) -> bool {
     count < RUNNING_MAX || count < SMALL_RUNNING_MAX && bytes <= SMALL_RUNNING_BYTES_MAX
 }
 
+/// The source of a list of downloads or drops. Each list replaces the earlier one of its feeder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum QueueFeeder {
+    /// A pass, for content with a number of copies.
+    Layout,
+    /// This node's own rules, for content without a number.
+    OwnRules,
+}
+
 /// A copy that this node is to fetch.
 #[derive(Debug)]
 pub(crate) struct MissingCopy {
@@ -56,6 +66,15 @@ pub(crate) struct MissingCopy {
     pub(crate) is_new: bool,
 }
 
+impl MissingCopy {
+    fn feeder(&self) -> QueueFeeder {
+        match self.item.copies {
+            Some(_) => QueueFeeder::Layout,
+            None => QueueFeeder::OwnRules,
+        }
+    }
+}
+
 #[derive(Debug)]
 struct RunningCopy {
     copy: MissingCopy,
@@ -64,7 +83,7 @@ struct RunningCopy {
     alive: Instant,
 }
 
-/// The downloads that the passes have asked for.
+/// The downloads that the feeders have asked for.
 #[derive(Debug, Default)]
 pub(crate) struct DownloadQueue {
     waiting: VecDeque<MissingCopy>,
@@ -79,6 +98,13 @@ pub(crate) struct DownloadQueue {
 impl DownloadQueue {
     pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.running.is_empty()
+    }
+
+    pub(crate) fn has_work_of(&self, feeder: QueueFeeder) -> bool {
+        let running = self.running.values().map(|running| &running.copy);
+        running
+            .chain(&self.waiting)
+            .any(|copy| copy.feeder() == feeder)
     }
 
     pub(crate) fn is_running(&self, key: ContentKey) -> bool {
@@ -98,14 +124,19 @@ impl DownloadQueue {
         Some(received.saturating_sub(*before) * 1000 / ms).filter(|rate| *rate > 0)
     }
 
-    /// Replaces the waiting downloads, and puts them into the order of their urgency.
-    fn set_waiting(&mut self, mut missing: Vec<MissingCopy>) {
-        self.end_pauses();
+    /// Replaces the waiting downloads of a feeder, and puts all into the order of their urgency.
+    fn set_waiting(&mut self, feeder: QueueFeeder, mut missing: Vec<MissingCopy>) {
         missing.retain(|copy| {
             // A new copy on a connected node is a reason to try again at once.
             let stall = self.stalled.get(&copy.key);
-            stall.is_none_or(|(_, copies)| copy.copies > *copies) && !self.is_running(copy.key)
+            stall.is_none_or(|(at, copies)| at.elapsed() >= RETRY_PAUSE || copy.copies > *copies)
+                && !self.is_running(copy.key)
         });
+        missing.extend(
+            self.waiting
+                .drain(..)
+                .filter(|copy| copy.feeder() != feeder),
+        );
         // Content without a known copy comes last: only a cache may still have its chunks.
         missing.sort_by_key(|copy| match copy.item.kind {
             ItemKind::OldVersion => (true, true, usize::MAX),
@@ -254,27 +285,35 @@ impl KeepService {
         large.with_file_list(|list| list.has(&running.head))
     }
 
-    /// Replaces the queue with the outcome of a pass. Blocking.
+    /// Replaces the downloads of a feeder. Blocking.
     pub(crate) fn replace_downloads(
         &self,
         queue: &mut DownloadQueue,
+        feeder: QueueFeeder,
         missing: Vec<MissingCopy>,
     ) -> VolumeResult<()> {
         let wanted: HashSet<ContentKey> = missing.iter().map(|copy| copy.key).collect();
-        let unwanted = queue.running.extract_if(|key, _| !wanted.contains(key));
-        for (_, running) in unwanted.collect::<Vec<_>>() {
+        let is_unwanted = |key: &ContentKey, running: &mut RunningCopy| {
+            running.copy.feeder() == feeder && !wanted.contains(key)
+        };
+        for (_, running) in Vec::from_iter(queue.running.extract_if(is_unwanted)) {
+            // After a change of the number, the other feeder may have relied on this download.
+            match feeder {
+                QueueFeeder::Layout => self.passes.sources.old_versions_due.notify_one(),
+                QueueFeeder::OwnRules => self.passes.request_pass(),
+            }
             // A version that was replaced meanwhile goes on arriving: the next one needs its chunks.
             let now = self.item_by_head(&running.copy.volume, &running.head)?;
             let is_replaced = running.copy.item.kind == ItemKind::File
                 && now.is_none_or(|item| item.kind == ItemKind::OldVersion);
             self.end_download(&running, !is_replaced)?;
         }
-        queue.set_waiting(missing);
+        queue.set_waiting(feeder, missing);
         Ok(())
     }
 
-    /// Ends finished and stalled downloads, and starts waiting ones. Blocking.
-    pub(crate) fn advance_downloads(&self, queue: &mut DownloadQueue) -> VolumeResult<()> {
+    /// Adapts the pace to the work of people, and measures the rate. Blocking.
+    pub(crate) fn pace_downloads(&self, queue: &mut DownloadQueue) {
         let pace = DownloadPace {
             rate: self.options.share.rebalance_rate,
             is_yielding: !queue.is_empty() && self.passes.is_busy(),
@@ -285,11 +324,10 @@ impl KeepService {
 
         let received = self.transfers.status().bytes_done;
         *lock(&self.state.download_rate) = queue.measure_rate(received);
-        self.advance_queue(queue)
     }
 
-    /// Like [`Self::advance_downloads`], but leaves the pace and the reported rate alone. Blocking.
-    pub(crate) fn advance_queue(&self, queue: &mut DownloadQueue) -> VolumeResult<()> {
+    /// Ends finished and stalled downloads, and starts waiting ones. Blocking.
+    pub(crate) fn advance_downloads(&self, queue: &mut DownloadQueue) -> VolumeResult<()> {
         if queue.end_pauses() {
             self.passes.request_pass();
         }
@@ -337,7 +375,7 @@ impl KeepService {
 
     fn start_downloads(&self, queue: &mut DownloadQueue) -> VolumeResult<()> {
         if self.members.connected().is_empty() {
-            // Each attempt would only stall. The next link brings a new pass.
+            // Each attempt would only stall. The next link brings new lists.
             queue.waiting.clear();
         }
         let starting = queue.take_startable();
@@ -422,8 +460,28 @@ mod tests {
             is_new: true,
             ..file(1, 3)
         };
-        queue.set_waiting(vec![old, file(4, 0), file(3, 2), file(2, 1), new]);
+        queue.set_waiting(
+            QueueFeeder::Layout,
+            vec![old, file(4, 0), file(3, 2), file(2, 1), new],
+        );
         assert_eq!(numbers(&queue.take_startable()), [1, 2, 3, 4, 5]);
+    }
+
+    #[tokio::test]
+    async fn a_feeder_replaces_only_its_own_downloads() {
+        let services = TestReplicaServices::new().await;
+        let mut queue = DownloadQueue::default();
+        let file = |n| missing(&services, n, ItemKind::File, 1);
+        let mut missed = missing(&services, 2, ItemKind::OldVersion, 1);
+        missed.item.copies = None;
+        queue.set_waiting(QueueFeeder::Layout, vec![file(1)]);
+        queue.set_waiting(QueueFeeder::OwnRules, vec![missed]);
+        assert_eq!(numbers(&queue.waiting), [1, 2]);
+        queue.set_waiting(QueueFeeder::Layout, vec![file(3)]);
+        assert_eq!(numbers(&queue.waiting), [3, 2]);
+        queue.set_waiting(QueueFeeder::OwnRules, Vec::new());
+        assert_eq!(numbers(&queue.waiting), [3]);
+        assert!(!queue.has_work_of(QueueFeeder::OwnRules));
     }
 
     #[tokio::test]
@@ -432,9 +490,9 @@ mod tests {
         let mut queue = DownloadQueue::default();
         let file = |copies| missing(&services, 1, ItemKind::File, copies);
         queue.note_stall(&file(1));
-        queue.set_waiting(vec![file(1)]);
+        queue.set_waiting(QueueFeeder::Layout, vec![file(1)]);
         assert!(queue.is_empty());
-        queue.set_waiting(vec![file(2)]);
+        queue.set_waiting(QueueFeeder::Layout, vec![file(2)]);
         assert!(!queue.is_empty());
     }
 
@@ -445,7 +503,7 @@ mod tests {
         let version = missing(&services, 1, ItemKind::OldVersion, 1);
         let stalled_at = Instant::now() - RETRY_PAUSE;
         queue.stalled.insert(version.key, (stalled_at, 1));
-        queue.set_waiting(vec![version]);
+        queue.set_waiting(QueueFeeder::Layout, vec![version]);
         assert!(!queue.is_empty());
     }
 
@@ -465,7 +523,7 @@ mod tests {
                 copy
             };
             let mut queue = DownloadQueue::default();
-            queue.set_waiting((0..100).map(copy).collect());
+            queue.set_waiting(QueueFeeder::Layout, (0..100).map(copy).collect());
             assert_eq!(queue.take_startable().len(), started);
         }
     }
@@ -479,7 +537,10 @@ mod tests {
             copy.item.slot = slot;
             copy
         };
-        queue.set_waiting([(1, 7), (2, 7), (3, 8), (4, 7)].map(version).into());
+        queue.set_waiting(
+            QueueFeeder::Layout,
+            [(1, 7), (2, 7), (3, 8), (4, 7)].map(version).into(),
+        );
         assert_eq!(numbers(&queue.take_startable()), [1, 3]);
         assert_eq!(numbers(&queue.waiting), [2, 4]);
     }

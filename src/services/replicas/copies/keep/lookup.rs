@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use cellfs_base::config::KeepPolicy;
 use cellfs_base::copy_number::CopyNumber;
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
@@ -13,7 +12,7 @@ use cellfs_volume::{Volume, VolumeResult};
 
 use super::KeepService;
 use super::contents::{OldVersions, StoredItem, StoredItems};
-use super::rules::KeepBasis;
+use crate::copies::rules::verdict::KeepBasis;
 use crate::objects::catalog::{CatalogEntry, ObjectFate};
 
 impl KeepService {
@@ -119,6 +118,6 @@ impl KeepService {
     /// Returns whether this node fetches every replicated object of a volume, without the layout.
     pub fn keeps_all_objects(&self, volume: &Volume) -> bool {
         let basis = self.keep_basis(volume.name());
-        basis.number == CopyNumber::All && matches!(basis.keep, KeepPolicy::All | KeepPolicy::Share)
+        basis.number == CopyNumber::All && basis.wants_by_default()
     }
 }

@@ -12,7 +12,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cellfs_base::config::KeepPolicy;
-use cellfs_base::copy_number::CopyNumber;
 use cellfs_base::format;
 use cellfs_base::id::FileId;
 use cellfs_base::path::VolumePath;
@@ -31,27 +30,6 @@ const RULES_MAX: usize = 10_000;
 /// The `.gitattributes` attribute listing the node tags a file is retained for.
 const ATTRIBUTE: &str = "keep";
 
-/// What the decisions depend on, beside the view, the pin rules and the tags.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct KeepBasis {
-    /// The node's policy in this volume.
-    pub(crate) keep: KeepPolicy,
-    /// The cell's number of copies.
-    pub(crate) number: CopyNumber,
-    pub(crate) is_draining: bool,
-}
-
-impl KeepBasis {
-    /// Returns what the node's own rules say about content that no pin or tag can name.
-    pub(crate) fn stance_without_path(self) -> KeepStance {
-        if self.keep == KeepPolicy::All && !self.is_draining {
-            KeepStance::Keeps
-        } else {
-            KeepStance::Neutral
-        }
-    }
-}
-
 /// The pin rules of a volume.
 #[derive(Debug, Default)]
 pub struct PinRules {
@@ -63,34 +41,13 @@ pub struct PinRules {
     pub(super) voted: Vec<VolumePath>,
 }
 
-/// What this node's own rules say about a file.
-#[derive(Debug)]
-pub(crate) struct KeepVerdict {
-    pub(crate) is_kept: bool,
-    pub(crate) reason: KeepRuleReason,
-}
-
-impl KeepVerdict {
-    fn kept(reason: KeepRuleReason) -> Self {
-        Self {
-            is_kept: true,
-            reason,
-        }
-    }
-
-    fn not_kept(reason: KeepRuleReason) -> Self {
-        Self {
-            is_kept: false,
-            reason,
-        }
-    }
-}
-
 /// Why a file is or is not retained locally.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum KeepRuleReason {
-    /// A rule pins or excludes the given path.
-    Rule(Vec<u8>),
+    /// A rule pins the given path.
+    Pin(Vec<u8>),
+    /// A rule excludes the given path.
+    Drop(Vec<u8>),
     /// The file lies in an ordered directory, and the node votes.
     Voter,
     /// The file's `keep` attribute lists the given tag of the node.
@@ -101,11 +58,21 @@ pub(crate) enum KeepRuleReason {
     Keep(KeepPolicy),
 }
 
-/// A pinned or dropped path.
-#[derive(Debug, PartialEq, Eq)]
-struct PinRule<'a> {
-    path: &'a [u8],
-    is_kept: bool,
+impl KeepRuleReason {
+    pub(crate) fn stance(&self) -> KeepStance {
+        match self {
+            Self::Drop(_) => KeepStance::Declines,
+            Self::Pin(_) | Self::Voter | Self::Tag(_) | Self::Keep(KeepPolicy::All) => {
+                KeepStance::Keeps
+            }
+            Self::NoTag(_) | Self::Keep(_) => KeepStance::Neutral,
+        }
+    }
+
+    /// Returns whether the file is retained while it has no number of copies.
+    pub(crate) fn is_kept(&self) -> bool {
+        self.stance() == KeepStance::Keeps || *self == Self::Keep(KeepPolicy::Share)
+    }
 }
 
 impl PinRules {
@@ -183,7 +150,7 @@ impl PinRules {
             // Between two scans a file can get a new name, and then make way for a new version as its backup.
             for path in [path].into_iter().chain(places.refilled_path(id)?) {
                 let is_lasting = VolumePath::new(&path).is_ok_and(|path| !is_transient_path(&path));
-                let is_pinned = self.longest_match(&path).is_some_and(|rule| rule.is_kept);
+                let is_pinned = self.longest_match(&path).is_some_and(|rule| rule.is_kept());
                 if is_lasting && !is_pinned && rules.len() < RULES_MAX {
                     rules.entry(path.to_vec()).or_insert(is_kept);
                 }
@@ -227,35 +194,37 @@ impl PinRules {
     }
 
     /// Returns the rule with the longest path matching `path`.
-    fn longest_match(&self, path: &[u8]) -> Option<PinRule<'_>> {
-        let all = self.by_path.iter().map(|(above, is_kept)| PinRule {
-            path: &above[..],
-            is_kept: *is_kept,
-        });
-        let matching = all.filter(|rule| is_below(path, rule.path));
-        matching.max_by_key(|rule| rule.path.len())
+    fn longest_match(&self, path: &[u8]) -> Option<KeepRuleReason> {
+        let matching = self
+            .by_path
+            .iter()
+            .filter(|(above, _)| is_below(path, above));
+        Some(match matching.max_by_key(|(above, _)| above.len())? {
+            (above, true) => KeepRuleReason::Pin(above.clone()),
+            (above, false) => KeepRuleReason::Drop(above.clone()),
+        })
     }
 
-    /// Returns whether the file at `path` is to be retained, and the reason. One of its hard links suffices to retain it.
+    /// Returns the rule that decides about the file at `path`. One of its hard links suffices to retain it.
     pub(crate) fn evaluate(
         &self,
         keep: KeepPolicy,
         tags: &BTreeSet<String>,
         path: &[u8],
         places: &mut ViewPathResolver<'_>,
-    ) -> VolumeResult<KeepVerdict> {
-        let verdict = self.evaluate_name(keep, tags, path, places)?;
-        if verdict.is_kept || self.is_empty() && keep != KeepPolicy::Tagged {
-            return Ok(verdict);
+    ) -> VolumeResult<KeepRuleReason> {
+        let reason = self.evaluate_name(keep, tags, path, places)?;
+        if reason.is_kept() || self.is_empty() && keep != KeepPolicy::Tagged {
+            return Ok(reason);
         }
         for other in places.other_names(path)? {
             let of_other = self.evaluate_name(keep, tags, &other, places)?;
             // A drop of one name outranks the default at the others.
-            if of_other.is_kept && !matches!(of_other.reason, KeepRuleReason::Keep(_)) {
+            if of_other.is_kept() && !matches!(of_other, KeepRuleReason::Keep(_)) {
                 return Ok(of_other);
             }
         }
-        Ok(verdict)
+        Ok(reason)
     }
 
     fn evaluate_name(
@@ -264,34 +233,32 @@ impl PinRules {
         tags: &BTreeSet<String>,
         path: &[u8],
         places: &mut ViewPathResolver<'_>,
-    ) -> VolumeResult<KeepVerdict> {
+    ) -> VolumeResult<KeepRuleReason> {
         if self
             .voted
             .iter()
             .any(|directory| is_below(path, directory.as_bytes()))
         {
-            return Ok(KeepVerdict::kept(KeepRuleReason::Voter));
+            return Ok(KeepRuleReason::Voter);
         }
         if keep != KeepPolicy::None
             && let Some(rule) = self.longest_match(path)
         {
-            let reason = KeepRuleReason::Rule(rule.path.to_vec());
-            let is_kept = rule.is_kept;
-            return Ok(KeepVerdict { is_kept, reason });
+            return Ok(rule);
         }
-        Ok(match keep {
-            KeepPolicy::All | KeepPolicy::Share => KeepVerdict::kept(KeepRuleReason::Keep(keep)),
-            KeepPolicy::Pinned | KeepPolicy::None => {
-                KeepVerdict::not_kept(KeepRuleReason::Keep(keep))
-            }
-            KeepPolicy::Tagged => {
-                let rules = places.attribute(path, ATTRIBUTE)?;
-                let ours = rules.as_deref().into_iter().flat_map(|s| s.split(','));
-                match ours.map(str::trim).find(|t| tags.contains(*t)) {
-                    Some(tag) => KeepVerdict::kept(KeepRuleReason::Tag(tag.to_owned())),
-                    None => KeepVerdict::not_kept(KeepRuleReason::NoTag(rules)),
-                }
-            }
+        if keep != KeepPolicy::Tagged {
+            return Ok(KeepRuleReason::Keep(keep));
+        }
+
+        let listed = places.attribute(path, ATTRIBUTE)?;
+        let names = listed
+            .as_deref()
+            .into_iter()
+            .flat_map(|list| list.split(','));
+        let own = names.map(str::trim).find(|name| tags.contains(*name));
+        Ok(match own {
+            Some(tag) => KeepRuleReason::Tag(tag.to_owned()),
+            None => KeepRuleReason::NoTag(listed),
         })
     }
 }
@@ -316,7 +283,7 @@ mod tests {
             ("mediaeval", None),
         ] {
             assert_eq!(
-                r.longest_match(path.as_bytes()).map(|rule| rule.is_kept),
+                r.longest_match(path.as_bytes()).map(|rule| rule.is_kept()),
                 rules,
                 "{path}"
             );
@@ -345,27 +312,18 @@ mod tests {
         r.set(b"a", Some(false)).unwrap();
         assert_eq!(
             r.longest_match(b"a/b/c"),
-            Some(PinRule {
-                path: b"a",
-                is_kept: false
-            })
+            Some(KeepRuleReason::Drop(b"a".to_vec()))
         );
         assert_eq!(
             r.longest_match(b"ab"),
-            Some(PinRule {
-                path: b"ab",
-                is_kept: true
-            })
+            Some(KeepRuleReason::Pin(b"ab".to_vec()))
         );
         r.set(b"a", None).unwrap();
         assert_eq!(PinRules::open(&path).unwrap().longest_match(b"a/b/c"), None);
         r.set(b"", Some(true)).unwrap();
         assert_eq!(
             r.longest_match(b"x"),
-            Some(PinRule {
-                path: b"",
-                is_kept: true
-            }),
+            Some(KeepRuleReason::Pin(b"".to_vec())),
             "the root is above all"
         );
     }

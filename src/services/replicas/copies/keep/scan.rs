@@ -17,7 +17,7 @@ use cellfs_volume::large::LargeFileChanges;
 use cellfs_volume::removal::versions::DeletedFile;
 use cellfs_volume::{Volume, VolumeResult};
 
-use super::rules::KeepVerdict;
+use super::rules::KeepRuleReason;
 use super::state::FileRule;
 use super::{KeepService, outgrown};
 use crate::blocking::Blocking;
@@ -79,8 +79,9 @@ impl KeepService {
         }
         drop(state);
         self.passes.sources.request_review();
+        let scanned = self.scan_now(v);
         self.passes.sources.old_versions_due.notify_one();
-        self.scan_now(v)
+        scanned
     }
 
     /// Re-evaluates every volume after the node's tags have changed. Blocking.
@@ -92,6 +93,7 @@ impl KeepService {
         Ok(())
     }
 
+    /// Adopts the current settings. Returns whether the next changes of the volume will list every file.
     fn update_keep_basis(&self, v: &Volume, needs_items: bool) -> VolumeResult<bool> {
         let state = self.keep_state(v)?;
         let basis = self.keep_basis(v.name());
@@ -100,7 +102,11 @@ impl KeepService {
         } else {
             v.ordered().voted_paths()
         };
-        Ok(lock(&state).adopt_basis(basis, voted, needs_items))
+        let needs_all_files = lock(&state).adopt_basis(basis, voted, needs_items);
+        if needs_all_files {
+            v.large_files().reset_large_file_changes();
+        }
+        Ok(needs_all_files)
     }
 
     /// Scans a volume immediately. Blocking.
@@ -109,21 +115,10 @@ impl KeepService {
     }
 
     /// Like [`Self::scan_now`], and describes the files even if none has a number.
-    pub(crate) fn scan_with_items(&self, volume: &Arc<Volume>) -> VolumeResult<()> {
-        let needs_items = true;
-        self.scan_with_new_basis(volume, needs_items)
-    }
-
-    /// Like [`Self::scan_now`]. With `needs_items`, describes the files even if none has a number.
-    pub(crate) fn scan_with_new_basis(
-        &self,
-        v: &Arc<Volume>,
-        needs_items: bool,
-    ) -> VolumeResult<()> {
+    pub(crate) fn scan_with_items(&self, v: &Arc<Volume>) -> VolumeResult<()> {
         let guard = self.scans.exclude_scans();
-        if self.update_keep_basis(v, needs_items)? {
-            v.large_files().reset_large_file_changes();
-        }
+        let needs_items = true;
+        self.update_keep_basis(v, needs_items)?;
         self.scan_locked(v, &guard)
     }
 
@@ -135,7 +130,6 @@ impl KeepService {
     ) -> VolumeResult<()> {
         let mut found = v.large_files().take_large_file_changes()?;
         if self.update_keep_basis(v, found.mentions_copies)? {
-            v.large_files().reset_large_file_changes();
             found = v.large_files().take_large_file_changes()?;
         }
         // The changes are consumed, so after an error or a panic the next scan must visit every file.
@@ -232,19 +226,19 @@ impl KeepService {
             }
             (None, None) => return Ok((FileRule::without_path(basis), None)),
         };
-        let verdict = self.evaluate_keep_rules(v, &path, places)?;
+        let reason = self.evaluate_keep_rules(v, &path, places)?;
         let tags = places.attribute(&path, "keep")?;
-        Ok((FileRule::new(basis, &verdict, number, tags), None))
+        Ok((FileRule::new(reason.stance(), number, tags), None))
     }
 
-    /// Returns whether this node's own rules keep the file at `path`, and the reason. The answer
+    /// Returns the rule of this node that decides about the file at `path`. The answer
     /// ignores the layout.
     pub(crate) fn evaluate_keep_rules(
         &self,
         v: &Volume,
         path: &[u8],
         places: &mut ViewPathResolver<'_>,
-    ) -> VolumeResult<KeepVerdict> {
+    ) -> VolumeResult<KeepRuleReason> {
         let state = self.keep_state(v)?;
         let tags = self.roles.tags.own();
         let state = lock(&state);

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use cellfs_base::config::KeepPolicy;
 use cellfs_base::copy_number::CopyNumber;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::path::VolumePath;
@@ -20,9 +19,10 @@ use cellfs_volume::large::LargeFileChanges;
 use cellfs_volume::{Volume, VolumeResult};
 
 use super::contents::{ItemKind, StoredItem, StoredItems};
-use super::rules::{KeepBasis, KeepRuleReason, KeepVerdict, PinRules};
+use super::rules::PinRules;
 use crate::copies::rules::claims::KeepStance;
 use crate::copies::rules::slot_of;
+use crate::copies::rules::verdict::{ItemAssignment, KeepBasis};
 use crate::roles::tags;
 use crate::roles::tags::NodeTags;
 
@@ -45,20 +45,15 @@ impl FileRule {
     }
 
     pub(super) fn new(
-        basis: KeepBasis,
-        verdict: &KeepVerdict,
+        stance: KeepStance,
         number: Option<CopyNumber>,
         tags: Option<String>,
     ) -> Self {
+        let tags = tags::parse(&tags.unwrap_or_default()).into();
         Self {
-            stance: match (verdict.is_kept, &verdict.reason) {
-                (false, KeepRuleReason::Rule(_)) => KeepStance::Declines,
-                (false, _) | (_, KeepRuleReason::Keep(KeepPolicy::Share)) => KeepStance::Neutral,
-                (true, _) if basis.is_draining => KeepStance::Neutral,
-                (true, _) => KeepStance::Keeps,
-            },
+            stance,
             number,
-            tags: tags::parse(&tags.unwrap_or_default()).into(),
+            tags,
         }
     }
 }
@@ -67,6 +62,8 @@ impl FileRule {
 #[derive(Debug, Default)]
 struct TrackedFile {
     heads: Vec<Oid>,
+    /// Whether `rule` stems from a path that the file still has.
+    has_path: bool,
     is_wanted: bool,
     rule: FileRule,
     written_ms: u64,
@@ -103,7 +100,7 @@ pub(crate) struct KeepState {
     pub(crate) items: Arc<StoredItems>,
     /// The versions whose download a scan or a write level has started, and that may not have arrived yet.
     pub(super) requested: HashSet<Oid>,
-    /// The files that the placement is downloading. Scans leave them alone.
+    /// The files that the queue is downloading. Scans leave them alone.
     pub(crate) arriving: HashSet<Oid>,
     /// The retained files that lacked chunks at the last repair.
     pub(crate) damaged: HashSet<Oid>,
@@ -127,6 +124,11 @@ impl KeepState {
         all.flat_map(|file| file.heads.iter().copied()).collect()
     }
 
+    /// Returns whether a wanted file of the view has a version.
+    pub(crate) fn is_wanted(&self, head: Oid) -> bool {
+        self.holders_of(head).any(|(_, file)| file.is_wanted)
+    }
+
     /// Forgets that the downloads of some versions were started.
     pub(super) fn end_requests(&mut self, heads: &HashSet<Oid>) {
         self.requested.retain(|head| !heads.contains(head));
@@ -145,14 +147,9 @@ impl KeepState {
         all.flat_map(|file| file.heads.iter().copied()).collect()
     }
 
-    /// Returns whether versions that have left the view stay until they expire.
-    pub(crate) fn keeps_old_versions(&self) -> bool {
-        matches!(self.basis.keep, KeepPolicy::All | KeepPolicy::Share)
-    }
-
     /// Returns whether every large file of the volume is wanted, regardless of path.
     pub(crate) fn wants_all(&self) -> bool {
-        self.keeps_old_versions() && self.rules.is_empty() && !self.is_placed
+        self.basis.wants_by_default() && self.rules.is_empty() && !self.is_placed
     }
 
     /// Describes the versions in the view, assuming that the cell's number is `number`.
@@ -238,7 +235,7 @@ impl KeepState {
 
     /// Returns the rule and the current version of a large file of the view.
     pub(super) fn tracked_rule(&self, id: FileId) -> Option<(FileRule, Option<Oid>)> {
-        let file = self.files.get(&id)?;
+        let file = self.files.get(&id).filter(|file| file.has_path)?;
         Some((file.rule.clone(), file.heads.first().copied()))
     }
 
@@ -329,10 +326,10 @@ impl KeepState {
         }
 
         for head in changed {
-            if self.holders_of(head).any(|(_, file)| file.is_wanted) {
+            if self.is_wanted(head) {
                 out.wanted.push((head, over.get(&head).copied().flatten()));
             } else if !self.arriving.contains(&head)
-                && (!self.keeps_old_versions() || self.holders_of(head).next().is_some())
+                && (!self.basis.wants_by_default() || self.holders_of(head).next().is_some())
             {
                 out.unwanted.push(head);
             }
@@ -351,26 +348,28 @@ impl KeepState {
             return Ok(());
         };
         let paths = places.all_paths(id)?;
+        file.has_path = !paths.is_empty();
         let Some(path) = paths.first() else {
             file.is_wanted = false;
             file.rule.stance = KeepStance::Neutral;
             return Ok(());
         };
-        let verdict = self
+        let reason = self
             .rules
             .evaluate(self.basis.keep, own_tags, path, places)?;
-        file.is_wanted = verdict.is_kept;
-        if !self.is_placed {
-            return Ok(());
+        file.rule.stance = reason.stance();
+        if self.is_placed {
+            let (number, written_ms) = places.copy_number(id, path)?;
+            file.rule = FileRule::new(reason.stance(), number, places.attribute(path, "keep")?);
+            file.written_ms = written_ms;
         }
 
-        let (number, written_ms) = places.copy_number(id, path)?;
-        let tags = places.attribute(path, "keep")?;
-        file.rule = FileRule::new(self.basis, &verdict, number, tags);
-        file.written_ms = written_ms;
-        if number.unwrap_or(self.basis.number) != CopyNumber::All {
-            file.is_wanted = file.rule.stance == KeepStance::Keeps;
-        }
+        let assignment = match file.rule.number.unwrap_or(self.basis.number) {
+            CopyNumber::All => ItemAssignment::Everyone,
+            // Only a pass knows the owners, and fetches what the layout adds.
+            CopyNumber::Count(_) => ItemAssignment::Others(None),
+        };
+        file.is_wanted = self.basis.wants(file.rule.stance, &assignment);
         Ok(())
     }
 }

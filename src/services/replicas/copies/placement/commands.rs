@@ -12,10 +12,10 @@ use cellfs_model::record::model::FileKind;
 use cellfs_volume::Volume;
 use cellfs_volume::fs::history_tip;
 
+use super::PlacementService;
 use super::facts::{CellSnapshot, MemberSnapshot, SettingChanges};
-use super::{LayoutAction, PlacementService};
 use crate::blocking::Blocking;
-use crate::copies::commands::{LayoutChange, PlannedNode};
+use crate::copies::commands::{LayoutChange, LayoutCommand, PlannedNode};
 use crate::copies::reports::{LayoutReport, SlotReport};
 use crate::copies::rules::NodeCondition;
 use crate::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
@@ -96,17 +96,20 @@ impl PlacementService {
             draining: Some(is_draining),
             ..LayoutChange::default()
         };
-        self.change_layout(change, LayoutAction::Apply)
-            .await
-            .map(drop)
+        self.change_layout(LayoutCommand {
+            change,
+            plan: false,
+        })
+        .await
+        .map(drop)
     }
 
     pub(crate) async fn change_layout(
         self: &Arc<Self>,
-        change: LayoutChange,
-        action: LayoutAction,
+        command: LayoutCommand,
     ) -> CommandResult<LayoutReport> {
-        let is_plan = action == LayoutAction::Plan;
+        let change = command.change;
+        let is_plan = command.plan;
         let peers = self.members.require_peers()?;
         let subject = match &change.node {
             Some(name) => find_member(peers, name)?,

@@ -3,8 +3,8 @@
 //! used files are deleted.
 //!
 //! Invariants: a file is marked as cached only if the promise machine allows the drop, or if the
-//! local copy was never complete. Only cached content is deleted. Tasks: one job for the files that
-//! the node's own rules reject, and one for the surplus copies that the passes find.
+//! local copy was never complete. Only cached content is deleted. Tasks: one job shrinks the cache, and lists
+//! the surplus copies without a number. The passes list the others. A second job drops the copies of both lists.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use cellfs_base::config::NodeOptions;
 use cellfs_base::id::Oid;
 use cellfs_base::jobs;
 use cellfs_base::sync::lock;
-use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::failure::CommandResult;
 use cellfs_storage::chunk::{PACKED_BYTES_MAX, Sha256};
 use cellfs_volume::large::evict::KnownFilesFn;
 use cellfs_volume::{Volume, VolumeResult};
@@ -24,8 +24,11 @@ use tokio::sync::Notify;
 
 use crate::blocking::Blocking;
 use crate::copies::keep::KeepService;
+use crate::copies::keep::downloads::QueueFeeder;
 use crate::copies::pass_trigger::PassTrigger;
 use crate::copies::promises::{DropTerms, PromiseService};
+use crate::copies::rules::claims::KeepStance;
+use crate::copies::rules::verdict::{ContentVerdict, ItemAssignment, LocalCopy};
 use crate::volumes::VolumeService;
 
 /// Interval between eviction passes. A pass also runs when a file becomes unwanted.
@@ -34,7 +37,7 @@ const PASS_INTERVAL: Duration = Duration::from_secs(20);
 const SHORTAGE_PAUSE: Duration = Duration::from_millis(250);
 /// The pause after a pass is this many times as long as listing the unwanted files took.
 const PAUSE_PER_LIST: u32 = 8;
-/// Maximum number of concurrent drop attempts.
+/// The drops that `cellfs copies drop` runs at once.
 const CONCURRENT_DROPS: usize = 32;
 /// The pauses after failed drops of a file.
 const RETRIES: Backoff = Backoff::from_secs(10, 600);
@@ -61,7 +64,7 @@ pub(crate) struct EvictionService {
     pub(crate) surplus: SurplusQueue,
 }
 
-/// The surplus copies of the latest pass that no drop has taken yet.
+/// The surplus copies of the latest lists that no drop has taken yet.
 #[derive(Debug, Default)]
 pub(crate) struct SurplusQueue {
     copies: Mutex<Vec<SurplusCopy>>,
@@ -69,9 +72,14 @@ pub(crate) struct SurplusQueue {
 }
 
 impl SurplusQueue {
-    pub(super) fn replace(&self, copies: Vec<SurplusCopy>) {
-        *lock(&self.copies) = copies;
-        self.found.notify_one();
+    /// Replaces the copies of a feeder.
+    pub(super) fn replace(&self, feeder: QueueFeeder, copies: Vec<SurplusCopy>) {
+        let mut all = lock(&self.copies);
+        all.retain(|copy| copy.feeder() != feeder);
+        all.extend(copies);
+        if !all.is_empty() {
+            self.found.notify_one();
+        }
     }
 }
 
@@ -80,13 +88,23 @@ impl SurplusQueue {
 pub(super) struct SurplusCopy {
     pub(super) volume: Arc<Volume>,
     pub(super) head: Oid,
-    pub(super) terms: DropTerms,
+    /// `None` for content without a number of copies.
+    pub(super) terms: Option<DropTerms>,
     /// Whether the content stays in the cache after the drop.
     pub(super) stays_cached: bool,
 }
 
+impl SurplusCopy {
+    fn feeder(&self) -> QueueFeeder {
+        match self.terms {
+            Some(_) => QueueFeeder::Layout,
+            None => QueueFeeder::OwnRules,
+        }
+    }
+}
+
 impl EvictionService {
-    /// The job that drops unwanted files without a number of copies, and shrinks the cache.
+    /// The job that lists unwanted files without a number of copies, and shrinks the cache.
     pub(super) async fn run_evictions(self: Arc<Self>) {
         loop {
             let needed = self.keep.state.eviction_needed.notified();
@@ -99,74 +117,43 @@ impl EvictionService {
                 _woken = tokio::time::timeout(PASS_INTERVAL, needed) => {}
                 () = shortage => {}
             }
+
+            let began = Instant::now();
+            let mut surplus = Vec::new();
             for v in self.volumes.all() {
-                jobs::round(self.evict_unwanted(&v)).await;
+                let list = self.blocking_with(&v, |this, v| Ok(this.list_unwanted(v)?));
+                let failure = format!("volume {}: cannot list unwanted files", v.name());
+                surplus.extend(jobs::try_round(&failure, list).await.unwrap_or_default());
             }
-        }
-    }
+            let listing = began.elapsed();
+            self.surplus.replace(QueueFeeder::OwnRules, surplus);
 
-    async fn evict_unwanted(self: &Arc<Self>, v: &Arc<Volume>) {
-        let note = |what, error: CommandError| {
-            jobs::note_error(format!("volume {}: cannot {what}", v.name()), error);
-        };
-        let volume = v.clone();
-        let began = Instant::now();
-        let unwanted = self.blocking(move |this| Ok(this.list_unwanted(&volume)?));
-        let unwanted = unwanted.await.map_err(|e| note("list unwanted files", e));
-        let unwanted = unwanted.unwrap_or_default();
-        let listing = began.elapsed();
-        for some in unwanted.chunks(CONCURRENT_DROPS.max(unwanted.len() / 16)) {
-            let (dropped, refused) = self.drop_each(v, some).await;
-            refused.keys().for_each(|head| self.back_off(v, *head));
-            let volume = v.clone();
-            let freed = self.blocking(move |this| Ok(this.free_packs(&volume, dropped)?));
-            if let Err(error) = freed.await {
-                note("delete the content of dropped files", error);
+            for v in self.volumes.all() {
+                let free = self.blocking_with(&v, |this, v| Ok(this.free_cache(v, 0)?));
+                let failure = format!("volume {}: cannot shrink the cache", v.name());
+                jobs::try_round(&failure, free).await;
             }
+            // The list has looked at every file, which must not happen for each change.
+            tokio::time::sleep((listing * PAUSE_PER_LIST).min(PASS_INTERVAL)).await;
         }
-
-        let volume = v.clone();
-        let freed = self.blocking(move |this| Ok(this.free_cache(&volume, 0)?));
-        if let Err(error) = freed.await {
-            note("shrink the cache", error);
-        }
-        // The list has looked at every file, which must not happen for each change.
-        tokio::time::sleep((listing * PAUSE_PER_LIST).min(PASS_INTERVAL)).await;
-    }
-
-    /// Returns the files that are dropped, and the reason for each of the others.
-    async fn drop_each(&self, v: &Arc<Volume>, heads: &[Oid]) -> (Vec<Oid>, HashMap<Oid, String>) {
-        let mut dropped = Vec::new();
-        let mut refused = HashMap::new();
-        let drop_copy = |head: &Oid| self.promises.drop_copy(v, *head, None);
-        for some in heads.chunks(CONCURRENT_DROPS) {
-            for (head, outcome) in some.iter().zip(join_all(some.iter().map(drop_copy)).await) {
-                match outcome {
-                    Ok(()) => dropped.push(*head),
-                    Err(why) => drop(refused.insert(*head, why.0)),
-                }
-            }
-        }
-        (dropped, refused)
     }
 
     /// Returns the retained files that are no longer wanted and have no number of copies. Marks
     /// unwanted files that were never complete as cached.
-    fn list_unwanted(&self, v: &Arc<Volume>) -> VolumeResult<Vec<Oid>> {
+    fn list_unwanted(&self, v: &Arc<Volume>) -> VolumeResult<Vec<SurplusCopy>> {
         let state = self.keep.keep_state(v)?;
         v.ordered().release_admitted_content();
         // A number of copies must be known before a file counts as surplus.
         self.keep.scan_now(v)?;
-        let (wanted, shown, keeps_old_versions) = {
+        let (wanted, mut all, basis) = {
             let state = lock(&state);
             // The handover gives away the copies of a draining node.
             if state.wants_all() || state.basis.is_draining {
                 return Ok(Vec::new());
             }
-            (state.wanted(), state.visible(), state.keeps_old_versions())
+            (state.wanted(), state.visible(), state.basis)
         };
-        let mut all = shown;
-        if !keeps_old_versions {
+        if !basis.wants_by_default() {
             all.extend((known_files(&self.volumes, v)?)());
             all.extend(v.large_files().retained_files());
         }
@@ -185,12 +172,21 @@ impl EvictionService {
                 continue;
             }
             // Dropping a damaged copy needs promises, like dropping a complete copy.
-            if v.large_files().is_retained(&head)
-                || v.large_files().missing_chunks(&head, 1)?.is_empty()
-            {
-                out.push(head);
+            let large = v.large_files();
+            let local = if large.is_retained(&head) || large.missing_chunks(&head, 1)?.is_empty() {
+                LocalCopy::Complete
             } else {
-                incomplete.push(head);
+                LocalCopy::Absent
+            };
+            match basis.judge(KeepStance::Declines, ItemAssignment::Everyone, local) {
+                ContentVerdict::Drop(terms) => out.push(SurplusCopy {
+                    volume: v.clone(),
+                    head,
+                    terms,
+                    stays_cached: true,
+                }),
+                ContentVerdict::Ignore => incomplete.push(head),
+                ContentVerdict::Fetch | ContentVerdict::Keep | ContentVerdict::HandOver => {}
             }
         }
         self.keep.mark_incomplete_as_cached(v, &incomplete)?;
@@ -303,8 +299,17 @@ impl EvictionService {
         let uncached: Vec<Oid> = heads
             .extract_if(.., |head| !v.large_files().is_cached_only(head))
             .collect();
-        let (dropped, mut refused) = self.drop_each(v, &uncached).await;
-        heads.extend(dropped);
+        let mut refused = HashMap::new();
+        let drop_copy = |head: &Oid| self.promises.drop_copy(v, *head, None);
+        for some in uncached.chunks(CONCURRENT_DROPS) {
+            for (head, outcome) in some.iter().zip(join_all(some.iter().map(drop_copy)).await) {
+                match outcome {
+                    Ok(()) => heads.push(*head),
+                    Err(why) => drop(refused.insert(*head, why.0)),
+                }
+            }
+        }
+
         let volume = v.clone();
         let cached = heads.clone();
         let gone = self
@@ -321,7 +326,7 @@ impl EvictionService {
         Ok(refused)
     }
 
-    /// The job that drops the surplus copies that the passes find.
+    /// The job that drops the surplus copies.
     pub(super) async fn run_drops(self: Arc<Self>) {
         loop {
             self.surplus.found.notified().await;
@@ -329,7 +334,7 @@ impl EvictionService {
         }
     }
 
-    /// Takes some surplus copies of one volume from the latest pass. Blocking.
+    /// Takes some surplus copies of one volume from the queue. Blocking.
     fn take_surplus(&self) -> VolumeResult<Vec<SurplusCopy>> {
         let load = usize::from(self.passes.is_busy());
         let mut bytes = 0_u64;
@@ -348,11 +353,14 @@ impl EvictionService {
             let head = &copy.head;
             let state = self.keep.keep_state(&copy.volume)?;
             let state = lock(&state);
-            // A pin or a removed number may be newer than the pass.
-            let is_surplus =
-                !state.is_beyond_layout(head) && copy.volume.large_files().is_retained(head);
+            // A pin or a removed number may be newer than the list.
+            let large = copy.volume.large_files();
+            let is_surplus = match copy.feeder() {
+                QueueFeeder::Layout => !state.is_beyond_layout(head) && large.is_retained(head),
+                QueueFeeder::OwnRules => !state.is_wanted(*head) && !large.is_cached_only(head),
+            };
             if is_surplus && !state.is_backing_off(head) {
-                let manifest = copy.volume.large_files().manifest_head(head);
+                let manifest = large.manifest_head(head);
                 bytes = bytes.saturating_add(manifest.map_or(u64::MAX, |manifest| manifest.len));
                 taken.push(copy);
             }
@@ -366,12 +374,9 @@ impl EvictionService {
         loop {
             let batch = self.blocking(|this| Ok(this.take_surplus()?)).await?;
             let is_last = batch.is_empty();
-            let attempts = batch.iter().map(|eviction| {
-                self.promises.drop_copy(
-                    &eviction.volume,
-                    eviction.head,
-                    Some(eviction.terms.clone()),
-                )
+            let attempts = batch.iter().map(|copy| {
+                self.promises
+                    .drop_copy(&copy.volume, copy.head, copy.terms.clone())
             });
             let outcomes = join_all(attempts).await;
             for (copy, outcome) in batch.into_iter().zip(outcomes) {
@@ -412,7 +417,11 @@ impl EvictionService {
             }
             self.free_packs(volume, cached)?;
             volume.evict(deleted, &known_files(&self.volumes, volume)?)?;
-            if self.options.cache_bytes.is_some() {
+            // The cache has grown, which may exceed its limit or leave the disk too full.
+            let by_own_rules = batch
+                .iter()
+                .any(|copy| copy.feeder() == QueueFeeder::OwnRules);
+            if by_own_rules || self.options.cache_bytes.is_some() {
                 self.keep.state.eviction_needed.notify_one();
             }
         }

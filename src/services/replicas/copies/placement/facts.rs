@@ -22,6 +22,7 @@ use crate::copies::rules::claims::{
     ClaimLog, ClaimMap, ContentKey, CopyClaim, KeepStance, MemberClaims,
 };
 use crate::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
+use crate::copies::rules::verdict::ItemAssignment;
 use crate::roles::{
     COPIES_SETTING, FACTS_KEY, HEAL_AFTER_SETTING, NodeFacts, machine_fingerprint, node_setting,
     tags,
@@ -288,11 +289,18 @@ impl PlacementService {
     /// Returns whether this node is to keep an item, or `None` if the item has no number.
     pub(crate) fn owns_item(&self, volume: &Volume, item: Option<&StoredItem>) -> Option<bool> {
         let item = item.filter(|item| item.copies.is_some())?;
-        if item.stance != KeepStance::Neutral {
-            return Some(item.stance == KeepStance::Keeps);
+        let mut assignment = ItemAssignment::Others(None);
+        // The layout takes time, and a rule of this node outranks it.
+        if item.stance == KeepStance::Neutral {
+            let cell = self.cell_snapshot().ok()?;
+            let owners = self
+                .volume_placement(&cell, volume.name())
+                .owners_of(item)?;
+            if owners.contains(&self.members.id()) {
+                assignment = ItemAssignment::ThisNode;
+            }
         }
-        let cell = self.cell_snapshot().ok()?;
-        let placement = self.volume_placement(&cell, volume.name());
-        Some(placement.owners_of(item)?.contains(&self.members.id()))
+        let basis = self.keep.keep_basis(volume.name());
+        Some(basis.wants(item.stance, &assignment))
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the passes. A pass compares the copies on this node with the layout, publishes the node's
 //! claims, and queues downloads and drops.
 //!
-//! Tasks: one job, which also advances the downloads. Each of its steps runs on a blocking thread.
+//! Tasks: one job, which also advances the downloads of all feeders. Each of its steps runs on a blocking thread.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
@@ -22,7 +22,7 @@ use super::facts::CellSnapshot;
 use super::planner::{PassOutcome, SlotOrder, VolumePlanner};
 use super::{PassSummary, PlacementService};
 use crate::blocking::Blocking;
-use crate::copies::keep::downloads::DownloadQueue;
+use crate::copies::keep::downloads::{DownloadQueue, QueueFeeder};
 use crate::copies::pass_trigger::{CLAIMS_KEY, ROOM_KEY};
 use crate::copies::rules::NodeCondition;
 use crate::copies::rules::claims::ClaimLog;
@@ -151,27 +151,25 @@ impl PlacementService {
         // A run that panicked may have ended in the middle of a pass.
         passes.is_pass_running.store(false, Ordering::SeqCst);
         passes.request_pass();
-        while !passes.is_active() {
-            passes.wake.notified().await;
-        }
 
-        let state = Arc::<Mutex<(PassMemory, DownloadQueue)>>::default();
+        let memory = Arc::<Mutex<PassMemory>>::default();
+        let queue = &self.keep.state.downloads;
         loop {
+            while !passes.is_active() && queue.try_lock().is_ok_and(|queue| queue.is_empty()) {
+                passes.wake.notified().await;
+            }
             let step = async {
                 if !self.members.require_peers()?.is_member(self.members.id()) {
                     return Ok(IDLE_TICK);
                 }
                 // A full disk must not keep the node from giving copies away.
-                if let Err(error) = self.roles.store_own_facts().await {
+                if passes.is_active()
+                    && let Err(error) = self.roles.store_own_facts().await
+                {
                     tracing::debug!(%error, "cannot enter this node into the layout");
                 }
-                let state = state.clone();
-                let pause = self.blocking(move |this| {
-                    let mut state = lock(&state);
-                    let (memory, downloads) = &mut *state;
-                    this.step(memory, downloads)
-                });
-                pause.await
+                self.blocking_with(&memory, |this, memory| this.step(&mut lock(memory)))
+                    .await
             };
             let pause = jobs::try_round("cannot place copies; retrying", step).await;
             if pause.is_none() {
@@ -182,11 +180,30 @@ impl PlacementService {
     }
 
     /// Runs a pass if one is due, and advances the downloads. Returns the time until the next step.
-    fn step(
+    fn step(&self, memory: &mut PassMemory) -> CommandResult<Duration> {
+        let mut downloads = lock(&self.keep.state.downloads);
+        if self.passes.is_active() {
+            self.run_pass_if_due(memory, &mut downloads)?;
+            self.keep.pace_downloads(&mut downloads);
+        }
+        self.keep.advance_downloads(&mut downloads)?;
+
+        let tick = if downloads.is_empty() {
+            IDLE_TICK
+        } else {
+            BUSY_TICK
+        };
+        let is_due = self.passes.is_pass_due.load(Ordering::SeqCst);
+        let next_pass = memory.next_pass.filter(|_| is_due);
+        let until_pass = next_pass.map(|at| at.saturating_duration_since(Instant::now()));
+        Ok(tick.min(until_pass.unwrap_or(tick)))
+    }
+
+    fn run_pass_if_due(
         &self,
         memory: &mut PassMemory,
         downloads: &mut DownloadQueue,
-    ) -> CommandResult<Duration> {
+    ) -> CommandResult<()> {
         let is_due = &self.passes.is_pass_due;
         let is_running = &self.passes.is_pass_running;
         if self.notice_changes(memory, &self.cell_snapshot()?) {
@@ -212,15 +229,7 @@ impl PlacementService {
             let pause = PASS_PAUSE.max(began.elapsed() * PAUSE_PER_PASS);
             memory.next_pass = Some(Instant::now() + pause);
         }
-        self.keep.advance_downloads(downloads)?;
-        let tick = if downloads.is_empty() {
-            IDLE_TICK
-        } else {
-            BUSY_TICK
-        };
-        let next_pass = memory.next_pass.filter(|_| is_due.load(Ordering::SeqCst));
-        let until_pass = next_pass.map(|at| at.saturating_duration_since(Instant::now()));
-        Ok(tick.min(until_pass.unwrap_or(tick)))
+        Ok(())
     }
 
     /// Returns the free bytes and the disk reserve.
@@ -352,8 +361,11 @@ impl PlacementService {
         if !outcome.surplus.is_empty() || is_spreading {
             memory.repeat_at = Some(Instant::now() + REPEAT_INTERVAL);
         }
-        self.eviction.surplus.replace(outcome.surplus);
-        self.keep.replace_downloads(downloads, outcome.missing)
+        self.eviction
+            .surplus
+            .replace(QueueFeeder::Layout, outcome.surplus);
+        self.keep
+            .replace_downloads(downloads, QueueFeeder::Layout, outcome.missing)
     }
 
     fn plan_volumes(
@@ -383,6 +395,7 @@ impl PlacementService {
             update_damage(&volume, damage)?;
             let placement = self.volume_placement(cell, volume.name());
             let pass = PlacementPass {
+                basis,
                 layout: &cell.layout,
                 conditions: &placement.conditions,
                 own: cell.own,
@@ -415,23 +428,25 @@ impl PlacementService {
 
 /// Updates the retained copies that lack chunks. Looks at all copies only after new damage.
 fn update_damage(volume: &Volume, damage: &mut KnownDamage) -> VolumeResult<()> {
-    let found = if volume.large_files().has_chunks() {
+    let large = volume.large_files();
+    let found = if large.has_chunks() {
         volume.chunks()?.damaged_count()
     } else {
         0
     };
     if damage.chunk_count != found {
         damage.chunk_count = found;
-        damage.copies.extend(volume.large_files().retained_files());
+        damage.copies.extend(large.retained_files());
     }
 
-    damage.copies.retain(|head| {
-        volume.large_files().is_retained(head)
-            && !volume
-                .large_files()
-                .missing_chunks(head, 1)
-                .is_ok_and(|missing| missing.is_empty())
-    });
+    let is_whole = |head: &Oid| {
+        large
+            .missing_chunks(head, 1)
+            .is_ok_and(|lacks| lacks.is_empty())
+    };
+    damage
+        .copies
+        .retain(|head| large.is_retained(head) && !is_whole(head));
     Ok(())
 }
 

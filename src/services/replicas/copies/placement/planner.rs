@@ -1,4 +1,4 @@
-//! Turns the action for each item of a volume into claims, downloads and drops.
+//! Turns the verdict on each item of a volume into claims, downloads and drops.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use super::eviction::SurplusCopy;
 use super::facts::VolumePlacement;
 use crate::copies::keep::contents::{ItemKind, StoredItem};
 use crate::copies::keep::downloads::{DownloadQueue, MissingCopy};
-use crate::copies::promises::DropTerms;
 use crate::copies::rules::claims::{ClaimMap, CopyClaim, KeepStance};
-use crate::copies::rules::plan::{LocalCopy, PlacementAction, PlacementPass};
+use crate::copies::rules::plan::PlacementPass;
 use crate::copies::rules::tally::PlacementTally;
+use crate::copies::rules::verdict::{ContentVerdict, LocalCopy};
 
 /// The most drops, and downloads of each urgency, that a pass queues. Later passes queue the rest.
 const QUEUED_MAX: usize = 16_384;
@@ -93,7 +93,7 @@ impl VolumePlanner<'_> {
             return;
         }
 
-        let (action, owners) = self.pass.plan(&content, local, &mut claims);
+        let (verdict, owners) = self.pass.plan(&content, local, &mut claims);
         let tally = &mut self.outcome.tally;
         let copies = tally.add(&content, is_old, &owners, self.pass.conditions, &claims);
         // A missing claim means the default, so the feed carries only what a node holds or declines.
@@ -105,20 +105,16 @@ impl VolumePlanner<'_> {
             && copies < content.copies.into()
             && item.written_ms.abs_diff(self.now_ms) > SPREAD_TIME_MS;
         self.outcome.overdue += u64::from(is_overdue);
-        match (action, item.head) {
-            (PlacementAction::Fetch, _) => self.queue_download(item, copies),
-            (PlacementAction::Drop { promises, peers }, Some(head))
+        match (verdict, item.head) {
+            (ContentVerdict::Fetch, _) => self.queue_download(item, copies),
+            (ContentVerdict::Drop(terms), Some(head))
                 if self.outcome.surplus.len() + self.slots.surplus.len() < QUEUED_MAX =>
             {
                 let is_file = item.kind == ItemKind::File;
                 let copy = SurplusCopy {
                     volume: self.volume.clone(),
                     head,
-                    terms: DropTerms {
-                        promises,
-                        peers,
-                        counts_for_number: true,
-                    },
+                    terms,
                     // The writer of a new file is likely to use the file again.
                     stays_cached: is_file && self.is_new(item),
                 };
@@ -126,12 +122,10 @@ impl VolumePlanner<'_> {
                 self.slots.surplus.push((slot, copy));
             }
             // With too few owners the old version never leaves, and must not hold up its file.
-            (PlacementAction::AwaitOwners, _)
-                if is_old && owners.len() >= content.copies.into() =>
-            {
+            (ContentVerdict::HandOver, _) if is_old && owners.len() >= content.copies.into() => {
                 self.slots.leaving.insert(item.slot);
             }
-            (PlacementAction::Ignore, _) if local == LocalCopy::Absent => self.note_unmarked(item),
+            (ContentVerdict::Ignore, _) if local == LocalCopy::Absent => self.note_unmarked(item),
             _ => {}
         }
     }

@@ -273,8 +273,10 @@ impl PlacementService {
     pub(crate) fn tally_content(&self, cell: &CellSnapshot) -> VolumeResult<PlacementTally> {
         let mut tally = PlacementTally::new(cell.members.len());
         for volume in self.volumes.all() {
-            let needs_items = cell.number != CopyNumber::All;
-            self.keep.scan_with_new_basis(&volume, needs_items)?;
+            match cell.number {
+                CopyNumber::All => self.keep.scan_now(&volume)?,
+                CopyNumber::Count(_) => self.keep.scan_with_items(&volume)?,
+            }
             let (current, mut basis) = self.keep.scanned_items(&volume)?;
             let has_number = basis.number != CopyNumber::All;
             // The scan knows only the real number, and a plan may assume another.

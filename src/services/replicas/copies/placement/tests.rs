@@ -16,6 +16,7 @@ use crate::copies::rules::claims::{ClaimMap, CopyClaim, KeepStance};
 use crate::copies::rules::layout::{CellLayout, LayoutNode, StorageRole};
 use crate::copies::rules::plan::PlacementPass;
 use crate::copies::rules::tally::PlacementTally;
+use crate::copies::rules::verdict::KeepBasis;
 use crate::roles::NodeFacts;
 use crate::test_kit::TestReplicaServices;
 
@@ -94,6 +95,7 @@ async fn plan(owner: usize, items: &[(StoredItem, &[usize])]) -> (PassOutcome, V
         volume: &volume,
         placement: &placement,
         pass: PlacementPass {
+            basis: KeepBasis::default(),
             layout: &cell.layout,
             conditions: &cell.conditions,
             own: OWN,
@@ -173,7 +175,8 @@ async fn a_surplus_file_stays_until_the_owner_has_its_old_versions() {
     assert!(outcome.surplus.is_empty());
     let (outcome, _) = plan(OTHER, &[(file, &[OWN, OTHER]), (old, &[OWN, OTHER])]).await;
     assert_eq!(dropped(&outcome), [1, 2]);
-    assert_eq!(outcome.surplus[0].terms.peers, [NodeId([1; 32])]);
+    let terms = outcome.surplus[0].terms.as_ref().unwrap();
+    assert_eq!(terms.peers, [NodeId([1; 32])]);
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ use cellfs_volume::history::paths::{LargeFileAtPath, ViewPathResolver};
 use super::PlacementService;
 use crate::blocking::Blocking;
 use crate::copies::commands::{PinCommand, TagsCommand};
-use crate::copies::keep::rules::{KeepRuleReason, KeepVerdict};
+use crate::copies::keep::rules::KeepRuleReason;
 use crate::copies::promises::wire::CopyStatus;
 use crate::copies::reports::{
     DeferredDrop, FileHolder, FilePlacement, MemberTags, PinReport, PlacementReport,
@@ -43,7 +43,7 @@ const BY_SHARE: KeepRuleReason = KeepRuleReason::Keep(KeepPolicy::Share);
 impl KeepRuleReason {
     fn describe(&self) -> String {
         match self {
-            Self::Rule(path) => {
+            Self::Pin(path) | Self::Drop(path) => {
                 let path = VolumePath::new(path).unwrap_or_default();
                 format!("a pin or drop rule covers {}", display_path(&path))
             }
@@ -165,7 +165,7 @@ impl PlacementService {
         let list = v.large_files().manifest_head(&head)?;
         let view = v.view();
         let paths = &mut ViewPathResolver::new(v, &view);
-        let KeepVerdict { is_kept, reason } = self.keep.evaluate_keep_rules(v, &p.path, paths)?;
+        let reason = self.keep.evaluate_keep_rules(v, &p.path, paths)?;
         let owns = self.owns_item(v, self.keep.item_by_head(v, &head)?.as_ref());
         let is_host = self.roles.hosts_volume(self.members.id(), v.name());
 
@@ -181,7 +181,7 @@ impl PlacementService {
             (None, BY_SHARE) => {
                 kept_since("no replication factor is set, so every node keeps everything")
             }
-            (owns, reason) => (owns.unwrap_or(is_kept), reason.describe()),
+            (owns, reason) => (owns.unwrap_or_else(|| reason.is_kept()), reason.describe()),
         };
         let status = self.promises.local_copy_status(&(v.name().clone(), head));
         let status =

@@ -1,70 +1,39 @@
-//! One node's next action for each piece of content.
+//! Applies the layout to each piece of content that has a number of copies, within the room on the disk.
 
 use cellfs_base::id::NodeId;
 
 use super::claims::{CopyClaim, KeepStance};
 use super::layout::CellLayout;
+use super::verdict::{ContentVerdict, ItemAssignment, KeepBasis, LocalCopy};
 use super::{NodeCondition, PlacedContent};
+use crate::copies::promises::DropTerms;
 
-/// The state of the planning node's own copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LocalCopy {
-    /// The node has nothing, or only cached content.
-    Absent,
-    /// A download is running, for which room is set aside.
-    Arriving,
-    /// The copy was complete and has lost chunks.
-    Damaged,
-    /// The copy is complete.
-    Complete,
-}
-
-/// What the planning node is to do.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PlacementAction {
-    /// The node has the copy that it is to keep.
-    Keep,
-    /// The node is to get a copy.
-    Fetch,
-    /// The copy is surplus, and goes if `promises` of the `peers` promise to keep theirs.
-    Drop {
-        /// The number of promises to collect.
-        promises: u32,
-        /// The members to ask.
-        peers: Vec<NodeId>,
-    },
-    /// The copy is surplus, but too few other nodes hold the content yet.
-    AwaitOwners,
-    /// The node neither has a copy nor is to get one.
-    Ignore,
-}
-
-/// One pass of a node over all content. The order of the content decides what fits on the disk.
+/// One pass of a node over the content of a volume. The order of the content decides what fits on the disk.
 #[derive(Debug)]
-pub struct PlacementPass<'a> {
-    /// The layout.
-    pub layout: &'a CellLayout,
+pub(crate) struct PlacementPass<'a> {
+    pub(crate) basis: KeepBasis,
+    pub(crate) layout: &'a CellLayout,
     /// The condition of each node of the layout.
-    pub conditions: &'a [NodeCondition],
+    pub(crate) conditions: &'a [NodeCondition],
     /// The position of the planning node.
-    pub own: usize,
+    pub(crate) own: usize,
     /// The value of `--copies-before-drop`.
-    pub promises_min: u32,
+    pub(crate) promises_min: u32,
     /// The bytes that new copies may still take.
-    pub room: u64,
+    pub(crate) room: u64,
     /// The bytes of the copies that were declined for lack of room.
-    pub declined_bytes: u64,
+    pub(crate) declined_bytes: u64,
 }
 
 impl PlacementPass<'_> {
-    /// Returns the action and the owners. `claims` has the claim of each node; the planning node's
+    /// Returns the verdict and the owners. `claims` has the claim of each node; the planning node's
     /// entry must have its stance, and is updated to the claim that the node is to publish.
-    pub fn plan(
+    pub(crate) fn plan(
         &mut self,
         content: &PlacedContent<'_>,
         local: LocalCopy,
         claims: &mut [CopyClaim],
-    ) -> (PlacementAction, Vec<usize>) {
+    ) -> (ContentVerdict, Vec<usize>) {
         claims[self.own].is_held = local == LocalCopy::Complete;
         let mut owners = self.layout.owners(content, self.conditions, claims);
         let by_rule = claims[self.own].stance == KeepStance::Keeps;
@@ -80,27 +49,22 @@ impl PlacementPass<'_> {
             }
         }
 
-        let action = match (by_rule || owners.contains(&self.own), local) {
-            (true, LocalCopy::Complete) => PlacementAction::Keep,
-            (true, _) => PlacementAction::Fetch,
-            (false, LocalCopy::Absent | LocalCopy::Arriving) => PlacementAction::Ignore,
-            (false, _) => self.plan_drop(content, &owners, claims),
+        let assignment = match local {
+            _ if owners.contains(&self.own) => ItemAssignment::ThisNode,
+            LocalCopy::Absent | LocalCopy::Arriving => ItemAssignment::Others(None),
+            _ => ItemAssignment::Others(self.find_drop_terms(content, &owners, claims)),
         };
-        debug_assert!(
-            owners
-                .iter()
-                .all(|at| !self.layout.nodes()[*at].is_draining),
-            "a draining node owns nothing"
-        );
-        (action, owners)
+        let verdict = self.basis.judge(claims[self.own].stance, assignment, local);
+        (verdict, owners)
     }
 
-    fn plan_drop(
+    /// Returns `None` while too few other nodes hold the content.
+    fn find_drop_terms(
         &self,
         content: &PlacedContent<'_>,
         owners: &[usize],
         claims: &[CopyClaim],
-    ) -> PlacementAction {
+    ) -> Option<DropTerms> {
         // A drop never takes the content below either of the two numbers.
         let promises = self.promises_min.max(content.copies.into());
         // Only owners are asked if there are enough, so the remaining copies are in distinct zones.
@@ -111,11 +75,10 @@ impl PlacementPass<'_> {
             .filter(may_ask)
             .map(|at| self.layout.nodes()[at].id)
             .collect();
-        if peers.len() < promises as usize {
-            PlacementAction::AwaitOwners
-        } else {
-            debug_assert!(!owners.contains(&self.own), "an owner keeps its copy");
-            PlacementAction::Drop { promises, peers }
-        }
+        (peers.len() >= promises as usize).then_some(DropTerms {
+            promises,
+            peers,
+            counts_for_number: true,
+        })
     }
 }

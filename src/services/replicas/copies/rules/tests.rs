@@ -1,6 +1,7 @@
 //! Tests of the layout and the claims.
 
 mod balance;
+mod verdicts;
 
 use cellfs_base::id::NodeId;
 
