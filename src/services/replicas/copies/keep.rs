@@ -10,6 +10,7 @@ pub(crate) mod downloads;
 pub mod local_copies;
 mod lookup;
 mod objects;
+pub(crate) mod old_verdicts;
 mod old_versions;
 mod outgrown;
 mod replaced;

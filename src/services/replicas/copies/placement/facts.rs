@@ -301,6 +301,7 @@ impl PlacementService {
             }
         }
         let basis = self.keep.keep_basis(volume.name());
+        crate::copies::keep::old_verdicts::check_ownership(basis, item, &assignment);
         Some(basis.wants(item.stance, &assignment))
     }
 }
