@@ -12,20 +12,20 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use cellfs_services::volumes::reports::{ConflictReport, VersionReport};
+use cellfs_services::volumes::reports::{PathConflict, PathConflictVersion};
 use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use testkit::noise;
 
 use self::programs::{DUCKDB, LEVELDB, LMDB, run_script};
 
-fn list_conflicts(node: &RunningNode) -> Vec<ConflictReport> {
+fn list_conflicts(node: &RunningNode) -> Vec<PathConflict> {
     let mut listed: serde_json::Value =
         serde_json::from_str(&node.cli(&["conflicts", "--json"])).expect("JSON");
     serde_json::from_value(listed["conflicts"].take()).expect("the documented shape")
 }
 
 /// Returns the directory around the store, as a side has it.
-fn side_directory(node: &RunningNode, side: &VersionReport) -> PathBuf {
+fn side_directory(node: &RunningNode, side: &PathConflictVersion) -> PathBuf {
     let store = node.at(side.path.to_string());
     store.parent().expect("a directory").to_owned()
 }

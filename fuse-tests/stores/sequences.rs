@@ -227,7 +227,7 @@ impl StoreSequence {
         let conflicts = list_conflicts(&self.nodes[0]);
         eprintln!("the nodes have met: {conflicts:?}");
         for node in &self.nodes[1..] {
-            let paths = |list: &[super::ConflictReport]| {
+            let paths = |list: &[super::PathConflict]| {
                 let copies = list.iter().flat_map(|conflict| &conflict.copies);
                 Vec::from_iter(copies.map(|copy| copy.path.clone()))
             };

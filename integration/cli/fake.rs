@@ -15,6 +15,7 @@ use cellfs_control::lock::StateLock;
 use cellfs_control::readiness::{ReadinessReporter, ReadyInfo};
 use cellfs_control::server::ControlServer;
 use cellfs_control::table::CommandTable;
+use cellfs_model::history::merges::{MergeLogEntry, MergeLogSide};
 use cellfs_services::backups::commands::{BackupReport, BackupsCommand};
 use cellfs_services::copies::commands::{LayoutCommand, PinCommand, ScrubCommand, TagsCommand};
 use cellfs_services::copies::reports::{
@@ -33,9 +34,7 @@ use cellfs_services::history::commands::{
     CheckoutCommand, ConflictsCommand, DiffCommand, LogCommand, MergesCommand, ResolveCommand,
     RestoreCommand,
 };
-use cellfs_services::history::reports::{
-    ChangeReport, ConflictPage, LogEntry, MergesResponse, ReportedMerge, ReportedMergeSide,
-};
+use cellfs_services::history::reports::{ChangeReport, ConflictPage, LogEntry, MergeLog};
 use cellfs_services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
 use cellfs_services::members::commands::{
     AdmitCommand, InviteCommand, MemberEntry, MembersCommand, ReconnectCommand,
@@ -45,13 +44,14 @@ use cellfs_services::objects::commands::{
     StatObjectCommand,
 };
 use cellfs_services::retention::commands::GcCommand;
-use cellfs_services::retention::reports::{RepoSizeReport, VolumeGcReport};
+use cellfs_services::retention::reports::VolumeGcReport;
 use cellfs_services::tokens::commands::{ListTokensCommand, TokenResponse, UrlCommand};
 use cellfs_services::volumes::commands::{DefaultBranchCommand, IgnoreCommand, ListVolumesCommand};
 use cellfs_services::volumes::lost::ListLossesCommand;
 use cellfs_services::volumes::reports::{
-    ConflictReport, IgnoreReport, MountStatus, VersionReport, VolumeSummary,
+    IgnoreReport, MountStatus, PathConflict, PathConflictVersion, VolumeSummary,
 };
+use cellfs_storage::git::gc::RepoSize;
 use futures::future::BoxFuture;
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
@@ -273,10 +273,10 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
         }])
     });
     table.add_blocking(node, |_, what: ConflictsCommand| {
-        let one = ConflictReport {
+        let one = PathConflict {
             path: VolumePath::new(b"a").expect("a path"),
-            copies: vec![VersionReport::default()],
-            ..ConflictReport::default()
+            copies: vec![PathConflictVersion::default()],
+            ..PathConflict::default()
         };
         // Return two pages, which the CLI must combine.
         Ok(ConflictPage {
@@ -296,12 +296,12 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
         Err(CommandError::failed("no versions"))
     });
     table.add_blocking(node, |_, what: MergesCommand| {
-        let merge = ReportedMerge {
+        let merge = MergeLogEntry {
             what: format!("text {}", what.limit),
-            sides: vec![ReportedMergeSide::default()],
-            ..ReportedMerge::default()
+            sides: vec![MergeLogSide::default()],
+            ..MergeLogEntry::default()
         };
-        Ok(MergesResponse {
+        Ok(MergeLog {
             merges: vec![merge],
             complete: false,
         })
@@ -393,7 +393,7 @@ fn command_table(node: &Arc<FakeNode>) -> CommandTable {
         }])
     });
     table.add_blocking(node, |_, GcCommand| {
-        let kept = |packs| RepoSizeReport {
+        let kept = |packs| RepoSize {
             packs,
             objects: 10,
             bytes: 4096,

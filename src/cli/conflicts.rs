@@ -19,7 +19,7 @@ use cellfs_services::history::commands::{
 use cellfs_services::history::reports::{ChangeReport, ConflictCheckout};
 use cellfs_services::members::commands::MembersCommand;
 use cellfs_services::volumes::commands::PathRequest;
-use cellfs_services::volumes::reports::{ConflictReport, VersionReport};
+use cellfs_services::volumes::reports::{PathConflict, PathConflictVersion};
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
@@ -53,16 +53,16 @@ fn find_folder(client: &mut ControlClient, volume: &str) -> CommandResult<Option
 }
 
 /// Returns the command line for each conflict of a git repository, by the position of the conflict.
-fn git_commands(folder: Option<&Path>, conflicts: &[ConflictReport]) -> Vec<(usize, String)> {
+fn git_commands(folder: Option<&Path>, conflicts: &[PathConflict]) -> Vec<(usize, String)> {
     let top = folder.unwrap_or_else(|| Path::new(""));
-    let describe = |(position, conflict): (usize, &ConflictReport)| {
+    let describe = |(position, conflict): (usize, &PathConflict)| {
         let repository = conflict.repository.as_ref()?;
         Some((position, repository.command_line(top, &conflict.path)))
     };
     conflicts.iter().enumerate().filter_map(describe).collect()
 }
 
-fn author_label(v: &VersionReport) -> String {
+fn author_label(v: &PathConflictVersion) -> String {
     match v.name.as_str() {
         "" => short_id(&v.node),
         name if v.node.is_empty() => name.to_owned(),
@@ -82,7 +82,7 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
         what.below = of.path;
     }
 
-    let mut all: Vec<ConflictReport> = Vec::new();
+    let mut all: Vec<PathConflict> = Vec::new();
     let mut warnings = Vec::new();
     let mut set_aside = BTreeSet::new();
     let mut syncthing_copies = BTreeSet::new();
@@ -99,7 +99,7 @@ pub(super) fn list(args: &ConflictsArgs) -> CommandResult<()> {
         }
     };
     let needs_folder =
-        |conflict: &ConflictReport| conflict.repository.is_some() || conflict.path.is_root();
+        |conflict: &PathConflict| conflict.repository.is_some() || conflict.path.is_root();
     let folder = if all.iter().any(needs_folder) {
         find_folder(&mut client, &volume)?
     } else {
@@ -227,7 +227,7 @@ fn print_syncthing_copies(copies: &BTreeSet<VolumePath>, total: u64) -> CommandR
 }
 
 /// Says what the conflict of a store means, and how to settle it.
-fn explain_store(conflict: &ConflictReport, folder: Option<&Path>) {
+fn explain_store(conflict: &PathConflict, folder: Option<&Path>) {
     let Some(store) = &conflict.store else {
         return;
     };

@@ -56,9 +56,6 @@ pub use error::HistoryError;
 /// Result of a history query.
 pub type HistoryResult<T> = Result<T, HistoryError>;
 
-/// Callback that stages a blob for the next commit.
-pub type StageBlobFn<'a> = dyn FnMut(&Oid, Arc<Vec<u8>>) -> HistoryResult<()> + 'a;
-
 /// Capacity of the commit cache, at 250 bytes per commit.
 const CACHED_COMMITS_MAX: usize = 32_768;
 /// Number of directories whose conflict copies are remembered between the pages of a listing.

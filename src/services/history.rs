@@ -21,8 +21,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use cellfs_base::config::NodeOptions;
-use cellfs_control::failure::CommandResult;
+use cellfs_base::path::VolumePath;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_volume::{ChangeMaker, Volume};
 
+use self::reports::ChangeReport;
 use crate::handover::holdings::HoldingFinder;
 use crate::members::MemberService;
 use crate::objects::ObjectService;
@@ -51,6 +54,17 @@ fn use_current_name(name: &mut String, node: &str, names: &BTreeMap<String, Stri
     } else if name.is_empty() {
         *name = node.chars().take(10).collect();
     }
+}
+
+/// Makes a command's last plan on the volume's thread, against the view that the commit builds on, and commits it.
+fn commit_plan(
+    volume: &Volume,
+    path: &VolumePath,
+    plan: impl ChangeMaker<ChangeReport, CommandError> + Send + 'static,
+) -> CommandResult<ChangeReport> {
+    let (mut report, commit) = volume.apply_changes_at(path, plan)??;
+    report.commit = commit.map(|commit| commit.to_string());
+    Ok(report)
 }
 
 impl HistoryService {

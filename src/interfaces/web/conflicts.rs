@@ -13,7 +13,7 @@ use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_services::files::ReceivedBody;
 use cellfs_services::history::commands::{ConflictsCommand, RequestedResolution, ResolveCommand};
 use cellfs_services::history::reports::ConflictPage;
-use cellfs_services::volumes::reports::{ConflictReport, VersionReport};
+use cellfs_services::volumes::reports::{PathConflict, PathConflictVersion};
 use cellfs_volume::fs::by_path::PathEdit;
 use hyper::StatusCode;
 use maud::{Html, html};
@@ -28,12 +28,12 @@ use super::widgets::{PageIcon, badge, empty_state, name, sentence, time};
 
 const PAGE_CONFLICTS: usize = 20;
 
-fn versions_of(conflict: &ConflictReport) -> Vec<&VersionReport> {
+fn versions_of(conflict: &PathConflict) -> Vec<&PathConflictVersion> {
     conflict.main.iter().chain(&conflict.copies).collect()
 }
 
 /// Whether the versions are git refs, which only git can settle.
-fn is_of_refs(conflict: &ConflictReport) -> bool {
+fn is_of_refs(conflict: &PathConflict) -> bool {
     conflict
         .copies
         .iter()
@@ -54,7 +54,7 @@ async fn list(place: &VolumePlace<'_>, skip: u64) -> PageResult<ConflictPage> {
 }
 
 /// Returns the tag of each version, or `None` unless the session can read them all.
-async fn read_tags(place: &VolumePlace<'_>, conflict: &ConflictReport) -> Option<Vec<String>> {
+async fn read_tags(place: &VolumePlace<'_>, conflict: &PathConflict) -> Option<Vec<String>> {
     let mut tags = Vec::new();
     for version in versions_of(conflict) {
         tags.push(
@@ -161,7 +161,7 @@ fn syncthing_card(copies: &[VolumePlace<'_>]) -> Html {
 /// Renders the content of each version. Texts are compared with the first version.
 async fn render_contents(
     place: &VolumePlace<'_>,
-    versions: &[&VersionReport],
+    versions: &[&PathConflictVersion],
 ) -> PageResult<Vec<Html>> {
     let mut previews = Vec::new();
     for version in versions {
@@ -181,7 +181,7 @@ async fn render_contents(
 
 async fn card(
     place: &VolumePlace<'_>,
-    conflict: &ConflictReport,
+    conflict: &PathConflict,
     tags: &[String],
     names_volume: bool,
 ) -> PageResult<Html> {
@@ -298,7 +298,7 @@ pub(super) async fn resolve(place: &VolumePlace<'_>) -> PageResult<ActionOutcome
 /// Deletes the copies that lose, and then gives the name to the chosen version.
 async fn resolve_by_path(
     place: &VolumePlace<'_>,
-    versions: &[&VersionReport],
+    versions: &[&PathConflictVersion],
     tags: Vec<String>,
     chosen: usize,
 ) -> PageResult<()> {

@@ -13,7 +13,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::{Dot, Stamp};
 use cellfs_base::sync::lock;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::repositories::{self, RepositoryCommands};
 use super::stores::StoreDetails;
@@ -31,7 +31,7 @@ use crate::record::state::{NameEntry, RecordState};
 use crate::record::trie;
 
 /// A name that several versions claim.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathConflict {
     /// The contested path.
     pub path: VolumePath,
@@ -40,10 +40,10 @@ pub struct PathConflict {
     /// The versions shown as conflict copies.
     pub copies: Vec<PathConflictVersion>,
     /// For a git repository, whose copies are refs, the commands that settle them.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repository: Option<RepositoryCommands>,
     /// For a store, whose copies are its states below `.cellfs/at`, what else is known of it.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreDetails>,
 }
 
@@ -55,13 +55,24 @@ pub(super) struct CachedConflicts {
     conflicts: Arc<Vec<PathConflict>>,
 }
 
+impl PathConflict {
+    /// Returns whether a node has appended to the file without knowing that an upload over it had broken off.
+    #[must_use]
+    pub fn is_mixed_upload(&self) -> bool {
+        self.copies.is_empty()
+            && self.repository.is_none()
+            && self.main.as_ref().is_some_and(|main| main.kind == "file")
+    }
+}
+
 /// A version involved in a conflict.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathConflictVersion {
     /// The path where the version is shown.
     pub path: VolumePath,
-    /// `file`, `link` or `directory`.
-    pub kind: &'static str,
+    /// `file`, `link` or `directory`; for a git repository, `repository` or `ref`; for a side that has
+    /// removed a store, `deleted`.
+    pub kind: String,
     /// The id of the authoring node, or empty if unknown.
     pub node: String,
     /// The node's name at the time, or empty if unknown.
@@ -269,7 +280,7 @@ impl ContestedName {
             let modified = s.mtime.div_euclid(1_000_000_000);
             let version = PathConflictVersion {
                 path: self.dir.join(&s.name),
-                kind: kind_name(s.kind),
+                kind: kind_name(s.kind).to_owned(),
                 node,
                 name,
                 time: stamp.map_or(modified, |at| history.time_of(at).seconds()),

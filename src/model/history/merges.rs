@@ -11,7 +11,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::{Dot, Stamp};
 use cellfs_storage::git::objects::MemoryStore;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{HistoryCommit, HistoryResult, HistoryTip, VolumeHistory};
 use crate::merge::stores::finder::StoreFinder;
@@ -24,11 +24,11 @@ use crate::record::{RecordStore, git_commit, trie};
 const STEPS_MAX: usize = 20_000;
 
 /// The outcome of merging concurrent changes to a path.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergeLogEntry {
     /// `text`: edits were combined. `directory`: directories with the same name were united.
     /// `copy`: the losing versions became conflict copies.
-    pub what: &'static str,
+    pub what: String,
     /// The merged path.
     pub path: VolumePath,
     /// When the later of the changes was made, in seconds since 1970.
@@ -38,7 +38,7 @@ pub struct MergeLogEntry {
 }
 
 /// An input of a merge.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergeLogSide {
     /// The id of the authoring node.
     pub node: String,
@@ -53,7 +53,7 @@ pub struct MergeLogSide {
 }
 
 /// The result of [`VolumeHistory::merges`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergeLog {
     /// The merges, newest first.
     pub merges: Vec<MergeLogEntry>,
@@ -299,7 +299,7 @@ impl MergeReporter<'_> {
             let path = dir.join(&f.at.1);
             let last = f.stamps.last().map(|at| self.history.time_of(*at));
             self.merges.push(MergeLogEntry {
-                what: f.what,
+                what: f.what.to_owned(),
                 sides: self.sides(&f, &path, &steps)?,
                 path,
                 time: last.map_or(0, |time| time.seconds()),

@@ -84,10 +84,10 @@ pub(super) fn list_conflicts(
 }
 
 fn describe(repository: UnsettledRepository) -> Option<PathConflict> {
-    let version = |path: &[u8], kind, name| {
+    let version = |path: &[u8], kind: &str, name| {
         Some(PathConflictVersion {
             path: VolumePath::new(path).ok()?,
-            kind,
+            kind: kind.to_owned(),
             node: String::new(),
             name,
             time: repository.seconds,

@@ -8,10 +8,10 @@ use cellfs_base::clock;
 use cellfs_base::id::Oid;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_storage::git::objects::ObjectKind;
+use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 
 use super::conflicts::{ContestedName, PathConflict, PathConflictVersion};
-use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
+use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::merge::databases::copies::DatabaseCopies;
 use crate::merge::intent::{self, IntentContext};
 use crate::merge::visible;
@@ -160,7 +160,7 @@ impl VolumeHistory {
     }
 
     /// Returns the changes that put the chosen version at `path` and remove the conflict copies.
-    /// `keep` stages blobs for the commit.
+    /// `stage` takes the blobs for the commit.
     ///
     /// # Errors
     /// Fails if there is no conflict, no matching version, or a directory in the way.
@@ -169,7 +169,7 @@ impl VolumeHistory {
         now: &HistoryTip,
         path: &VolumePath,
         take: &ConflictChoice,
-        keep: &mut StageBlobFn<'_>,
+        stage: &MemoryStore,
     ) -> HistoryResult<Vec<RecordChange>> {
         let claimed = self.contested_name(now, path)?;
         let src = self.source(&*now.stage);
@@ -203,7 +203,7 @@ impl VolumeHistory {
             if let Some(o) = now.stage.staged(&blob)
                 && o.kind == ObjectKind::Blob
             {
-                keep(&blob, o.data)?;
+                stage.put(ObjectKind::Blob, o.data.to_vec())?;
             }
             out.push(intent::write_versions(id, &versions, (kind, blob)));
             let mut set = |field| out.push(RecordChange::Field { id, field });

@@ -14,10 +14,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::{EntryName, SNAPSHOT_DIR_NAME};
 use cellfs_base::path::VolumePath;
+use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 
 use super::former_path::find_former_path;
 use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
-use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
+use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::merge::databases::sidecar_names;
 use crate::merge::intent;
 use crate::merge::intent::{EntryTarget, IntentContext};
@@ -81,7 +82,7 @@ impl std::fmt::Debug for RestoreSource<'_> {
 
 impl VolumeHistory {
     /// Returns the changes that restore `path` from a snapshot. `mint` allocates file ids, and
-    /// `keep` stages blobs for the commit.
+    /// `stage` takes the blobs for the commit. A trial has none.
     ///
     /// # Errors
     /// Fails if the snapshot lacks the path, or if a current entry is in the way.
@@ -91,7 +92,7 @@ impl VolumeHistory {
         path: &VolumePath,
         source: &RestoreSource<'_>,
         mint: &mut dyn FnMut() -> FileId,
-        keep: &mut StageBlobFn<'_>,
+        stage: Option<&MemoryStore>,
     ) -> HistoryResult<RestorePlan> {
         let snapshot = source.snapshot;
         let spec = source.spec;
@@ -100,7 +101,7 @@ impl VolumeHistory {
             src,
             state: &now.state,
         };
-        let mut planner = RestorePlanner::new(sight, source, mint, keep);
+        let mut planner = RestorePlanner::new(sight, source, mint, stage);
         let mut names = path.names();
         let Some(last) = names.pop() else {
             let old = snapshot.root_entry()?;
@@ -164,7 +165,7 @@ struct RestorePlanner<'a, 'b> {
     snapshot: &'a VolumeSnapshot,
     source: &'a RestoreSource<'a>,
     mint: &'b mut dyn FnMut() -> FileId,
-    keep: &'b mut StageBlobFn<'b>,
+    stage: Option<&'b MemoryStore>,
     /// Current entries absent from the snapshot.
     extra: Vec<VisibleEntry>,
     missing: Vec<EntryToRestore>,
@@ -184,14 +185,14 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
         sight: IntentContext<'a>,
         source: &'a RestoreSource<'a>,
         mint: &'b mut dyn FnMut() -> FileId,
-        keep: &'b mut StageBlobFn<'b>,
+        stage: Option<&'b MemoryStore>,
     ) -> Self {
         Self {
             sight,
             snapshot: source.snapshot,
             source,
             mint,
-            keep,
+            stage,
             extra: Vec::new(),
             missing: Vec::new(),
             last_state: None,
@@ -489,7 +490,10 @@ impl<'a, 'b> RestorePlanner<'a, 'b> {
     /// Stages an entry's blob if not in the store, as for an old merge result.
     fn stage_blob(&mut self, e: &SnapshotEntry) -> HistoryResult<()> {
         if e.kind.has_bytes() && !self.sight.src.objs.has(&e.blob)? {
-            (self.keep)(&e.blob, self.snapshot.bytes(&e.blob)?)?;
+            let bytes = self.snapshot.bytes(&e.blob)?;
+            if let Some(stage) = self.stage {
+                stage.put(ObjectKind::Blob, bytes.to_vec())?;
+            }
         }
         Ok(())
     }

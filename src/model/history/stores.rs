@@ -187,7 +187,7 @@ impl VolumeHistory {
             }
             copies.push(PathConflictVersion {
                 path,
-                kind: kind_of(format, contents.as_ref()),
+                kind: kind_of(format, contents.as_ref()).to_owned(),
                 node: side.node.to_string(),
                 name: side.name.clone(),
                 time: self.time_of(side.changed).seconds(),
@@ -197,7 +197,7 @@ impl VolumeHistory {
 
         let main = PathConflictVersion {
             path: store.identity.path(),
-            kind: kind_of(format, present.as_ref()),
+            kind: kind_of(format, present.as_ref()).to_owned(),
             node: String::new(),
             name: String::new(),
             time: copies.iter().map(|side| side.time).max().unwrap_or(0),

@@ -118,7 +118,7 @@ impl VolumeHistory {
             if size > mark.size && !has_seen(&writer.seen, marked_at.dot()) {
                 let main = PathConflictVersion {
                     path: path.clone(),
-                    kind: "file",
+                    kind: "file".to_owned(),
                     node: writer.node.to_string(),
                     name: String::new(),
                     time: entry.mtime.div_euclid(1_000_000_000),

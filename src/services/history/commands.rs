@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::HistoryService;
 use super::entries::reports::{HistoryEntry, HistoryEntryPage, UndoReport};
 use super::reports::{
-    ChangeReport, ConflictCheckout, ConflictPage, DeletedFiles, DiffCheckout, LogEntry,
-    MergesResponse, RestorePreview,
+    ChangeReport, ConflictCheckout, ConflictPage, DeletedFiles, DiffCheckout, LogEntry, MergeLog,
+    RestorePreview,
 };
 use crate::volumes::commands::PathRequest;
 
@@ -230,7 +230,7 @@ pub struct MergesCommand {
     /// The maximum number of merges.
     pub limit: u32,
 }
-command!(MergesCommand, "merges" => MergesResponse);
+command!(MergesCommand, "merges" => MergeLog);
 
 /// Two states of a path to compare.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

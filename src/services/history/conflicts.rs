@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Arc;
 
-use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::history::resolve;
@@ -15,25 +14,17 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::removal::unfinished::require_at_rest;
 use cellfs_volume::{ChangeRequest, Volume};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::commands::{ConflictsCommand, MergesCommand, RequestedResolution, ResolveCommand};
-use super::reports::{ChangeReport, ConflictCheckout, ConflictPage, MergesResponse};
-use super::{HistoryService, use_current_name};
+use super::reports::{ChangeReport, ConflictCheckout, ConflictPage, MergeLog};
+use super::{HistoryService, commit_plan, use_current_name};
 use crate::volumes::commands::{PathRequest, ref_conflicts};
-use crate::volumes::reports::ConflictReport;
+use crate::volumes::reports::PathConflict;
 
 /// Maximum number of conflicts per response.
 const CONFLICTS_MAX: usize = 500;
 
-/// Converts between two types with the same JSON representation.
-fn convert_via_json<T: Serialize, U: DeserializeOwned>(value: &T) -> CommandResult<U> {
-    let value = serde_json::to_value(value).map_err(CommandError::bug)?;
-    serde_json::from_value(value).map_err(CommandError::bug)
-}
-
-fn with_current_names(mut c: ConflictReport, names: &BTreeMap<String, String>) -> ConflictReport {
+fn with_current_names(mut c: PathConflict, names: &BTreeMap<String, String>) -> PathConflict {
     for v in c.main.iter_mut().chain(&mut c.copies) {
         use_current_name(&mut v.name, &v.node, names);
     }
@@ -43,10 +34,9 @@ fn with_current_names(mut c: ConflictReport, names: &BTreeMap<String, String>) -
 /// Refuses to put another version of a database beside the journal of the present one, or without its own.
 fn refuse_database_with_journal(
     volume: &Volume,
-    conflict: &impl Serialize,
+    conflict: &PathConflict,
     snapshot: &VolumeSnapshot,
 ) -> CommandResult<()> {
-    let conflict: ConflictReport = convert_via_json(conflict)?;
     for version in conflict.main.iter().chain(&conflict.copies) {
         let mut names = version.path.names();
         for name in names.pop().iter().flat_map(databases::sidecar_names) {
@@ -87,13 +77,7 @@ impl HistoryService {
         let all = history.conflicts(&now)?;
         let mut mixed = history.list_mixed_uploads(&now)?;
         mixed.retain(|file| all.iter().all(|conflict| conflict.path != file.path));
-        let below = |p: &VolumePath| {
-            let p = p.as_bytes();
-            let top = what.below.as_bytes();
-            top.is_empty()
-                || p.strip_prefix(top)
-                    .is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
-        };
+        let below = |path: &VolumePath| path.starts_with(&what.below);
         let hits: Vec<_> = all
             .iter()
             .chain(&mixed)
@@ -103,7 +87,7 @@ impl HistoryService {
         let names = self.members.names();
         let mut out = Vec::new();
         for c in hits.iter().skip(skip).take(CONFLICTS_MAX) {
-            out.push(with_current_names(convert_via_json(c)?, &names));
+            out.push(with_current_names((*c).clone(), &names));
         }
 
         // Conflicts between refs follow those between files.
@@ -181,7 +165,7 @@ impl HistoryService {
         };
         let at = path.clone();
         let volume = v.clone();
-        let made = v.apply_changes_at(&path, move |view, stage, _| {
+        commit_plan(&v, &path, move |view, stage, _| {
             let now = history_tip(view);
             let current = history.current_snapshot(&now);
             for (version, tag) in &what.seen {
@@ -216,24 +200,17 @@ impl HistoryService {
             if !matches!(take, resolve::ConflictChoice::Main) {
                 refuse_database_with_journal(&volume, &history.conflict(&now, &at)?, &current)?;
             }
-            let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
-                stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
-                Ok(())
-            };
-            let changes = history.resolve(&now, &at, &take, &mut keep)?;
+            let changes = history.resolve(&now, &at, &take, stage)?;
             require_at_rest(&volume, &at)?;
             Ok(ChangeRequest {
                 changes,
                 message: format!("resolve {at}"),
-                output: (),
+                output: ChangeReport {
+                    path: at,
+                    changed: 1,
+                    ..ChangeReport::default()
+                },
             })
-        });
-        let ((), commit) = made??;
-        Ok(ChangeReport {
-            path,
-            commit: commit.map(|c| c.to_string()),
-            changed: 1,
-            ..ChangeReport::default()
         })
     }
 
@@ -241,7 +218,7 @@ impl HistoryService {
         let v = self.volumes.require_received(what.volume.clone())?;
         let history = self.volumes.history(&v);
         let now = history_tip(&v.settled_view(&what.path));
-        let conflict: ConflictReport = convert_via_json(&history.conflict(&now, &what.path)?)?;
+        let conflict = history.conflict(&now, &what.path)?;
         let conflict = with_current_names(conflict, &self.members.names());
         let seen = history.conflict_fingerprint(&now, &what.path)?;
         let past = history.snapshot_at(&now, "main")?;
@@ -275,13 +252,12 @@ impl HistoryService {
         })
     }
 
-    pub(crate) fn merges(&self, what: &MergesCommand) -> CommandResult<MergesResponse> {
+    pub(crate) fn merges(&self, what: &MergesCommand) -> CommandResult<MergeLog> {
         let v = self.volumes.require_received(what.volume.clone())?;
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
         let history = self.volumes.history(&v);
         let read = || history.merges(&history_tip(&v.view()), v.name().as_str(), limit);
-        let found = v.repo().read_across_prunes(read)?;
-        let mut found: MergesResponse = convert_via_json(&found)?;
+        let mut found = v.repo().read_across_prunes(read)?;
         let names = self.members.names();
         for s in found.merges.iter_mut().flat_map(|m| &mut m.sides) {
             use_current_name(&mut s.name, &s.node, &names);

@@ -2,7 +2,6 @@
 //!
 //! Invariant: no version gets a name under which clones would see more of it. Threads: any that may block.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cellfs_base::name::EntryName;
@@ -102,8 +101,7 @@ impl HistoryService {
         report: &mut ChangeReport,
     ) -> CommandResult<()> {
         use_current_name(&mut copy.name, &copy.node, &self.members.names());
-        let local_entries = volume.local_entries()?.into_iter();
-        let local_paths = BTreeSet::from_iter(local_entries.filter_map(|entry| entry.path));
+        let local_paths = volume.local_paths()?;
         let path = report.path.clone();
         let (dir, name) = split(&path)?;
         let own = volume.clone();

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use cellfs_base::path::VolumePath;
+pub use cellfs_model::history::merges::MergeLog;
 use serde::{Deserialize, Serialize};
 
-use crate::volumes::reports::ConflictReport;
+use crate::volumes::reports::PathConflict;
 
 /// An entry of `cellfs log`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,7 +150,7 @@ pub struct ConflictPage {
     /// The volume's name.
     pub volume: String,
     /// The conflicts, sorted by path.
-    pub conflicts: Vec<ConflictReport>,
+    pub conflicts: Vec<PathConflict>,
     /// The total across pages.
     pub total: u64,
     /// Mistakes in `.gitattributes` files, and encodings that prevent a merge.
@@ -169,7 +170,7 @@ pub struct ConflictPage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConflictCheckout {
     /// The conflict.
-    pub conflict: ConflictReport,
+    pub conflict: PathConflict,
     /// A temporary directory, to be removed by the caller.
     pub dir: PathBuf,
     /// A file in `dir` per version: the main version, if any, then the copies.
@@ -296,44 +297,6 @@ impl SkipReason {
             }
         }
     }
-}
-
-/// A list of automatic merges.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MergesResponse {
-    /// The merges, newest first.
-    pub merges: Vec<ReportedMerge>,
-    /// Whether the search covered the whole history or reached the limit.
-    pub complete: bool,
-}
-
-/// An automatic merge of concurrent changes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReportedMerge {
-    /// `text`: edits of a file were combined. `directory`: directories with the same name were
-    /// united. `copy`: a version keeps the name and the rest became conflict copies.
-    pub what: String,
-    /// The merged path.
-    pub path: VolumePath,
-    /// The time of the later change, in Unix seconds.
-    pub time: i64,
-    /// The changes.
-    pub sides: Vec<ReportedMergeSide>,
-}
-
-/// A change taking part in a merge.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReportedMergeSide {
-    /// The author's node id.
-    pub node: String,
-    /// The author's name. Empty if unknown.
-    pub name: String,
-    /// The time of the change, in Unix seconds.
-    pub time: i64,
-    /// The commit showing only this side at the path.
-    pub commit: String,
-    /// The command restoring this side.
-    pub undo: String,
 }
 
 /// Two states of a path, written to files for comparison.

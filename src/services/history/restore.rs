@@ -32,7 +32,7 @@ use super::entries::reports::shorten_json;
 use super::reports::{ChangeReport, RestorePreview, SkipReason, SkippedPath};
 use super::stores::require_unused;
 use super::unprotected::list_unprotected;
-use super::{FULL_LIST_BYTES_MAX, HistoryService};
+use super::{FULL_LIST_BYTES_MAX, HistoryService, commit_plan};
 use crate::handover::holdings::{self, HoldingCheck};
 use crate::handover::wire::ContentName;
 use crate::inventory::kinds::{ContentKind, CopyHolding};
@@ -161,7 +161,7 @@ impl RestorableContent {
             &request.of.path,
             &self.source(&request.at, &|entry| self.find_obstacle(entry).is_none()),
             &mut unused_id,
-            &mut |_, _| Ok(()),
+            None,
         )?;
         Ok(plan)
     }
@@ -359,8 +359,7 @@ impl HistoryService {
         let unprotected = list_unprotected(&volume, &past, &path)?.into_iter();
         let mut barred =
             HashMap::from_iter(unprotected.map(|entry| (key_of(&entry), SkipReason::Unprotected)));
-        let local_entries = volume.local_entries()?;
-        for local in local_entries.into_iter().filter_map(|entry| entry.path) {
+        for local in volume.local_paths()? {
             if path.starts_with(&local) {
                 return Err(refusal(&path, &spec, SkipReason::Local));
             }
@@ -438,15 +437,11 @@ impl HistoryService {
         drop(trial);
         content.large = Some(verdicts);
         let seen = request.seen.clone();
-        let made = volume.apply_changes_at(&request.of.path, move |view, stage, mint| {
-            let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
-                stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
-                Ok(())
-            };
+        commit_plan(&volume, &request.of.path, move |view, stage, mint| {
             let is_readable = |entry: &_| content.find_obstacle(entry).is_none();
             let source = content.source(&spec, &is_readable);
             let now = history_tip(view);
-            let mut plan = history.restore(&now, &path, &source, mint, &mut keep)?;
+            let mut plan = history.restore(&now, &path, &source, mint, Some(stage))?;
             if seen.is_some_and(|seen| seen != hash_removals(&plan)) {
                 return Err(CommandError::failed(RestoreCommand::OUTDATED).hint("try again"));
             }
@@ -482,11 +477,6 @@ impl HistoryService {
                 },
                 changes: plan.changes,
             })
-        });
-        let (report, commit) = made??;
-        Ok(ChangeReport {
-            commit: commit.map(|commit| commit.to_string()),
-            ..report
         })
     }
 }

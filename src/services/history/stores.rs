@@ -21,9 +21,9 @@ use cellfs_volume::fs::history_tip;
 use cellfs_volume::removal::unfinished::require_at_rest;
 use cellfs_volume::{ChangeRequest, Volume};
 
-use super::HistoryService;
 use super::commands::RequestedResolution;
 use super::reports::{ChangeReport, SettledStore, SkipReason};
+use super::{HistoryService, commit_plan};
 
 /// A shorter start of a node's id could be meant as a name.
 const NODE_ID_DIGITS_MIN: usize = 4;
@@ -305,10 +305,9 @@ fn commit_choice(
     place: StorePlace,
     side: Option<StoreSide>,
 ) -> CommandResult<ChangeReport> {
-    let local_entries = volume.local_entries()?.into_iter();
-    let local_paths = Vec::from_iter(local_entries.filter_map(|entry| entry.path));
+    let local_paths = volume.local_paths()?;
     let own = volume.clone();
-    let made = volume.apply_changes_at(&place.path.clone(), move |view, stage, mint| {
+    commit_plan(volume, &place.path.clone(), move |view, stage, mint| {
         let now = history_tip(view);
         let path = &place.path;
         let current = find_store(&history, &now, path)?;
@@ -352,10 +351,5 @@ fn commit_choice(
                 ..ChangeReport::default()
             },
         })
-    });
-    let (report, commit) = made??;
-    Ok(ChangeReport {
-        commit: commit.map(|commit| commit.to_string()),
-        ..report
     })
 }

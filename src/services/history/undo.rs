@@ -225,12 +225,12 @@ impl HistoryService {
                 .hint("choose another entry, or change the files themselves"));
         }
 
-        let local_entries = volume.local_entries()?.into_iter();
+        let local_paths = HashSet::from_iter(volume.local_paths()?);
         Ok(UndoPlanner {
             history: self.volumes.history(&volume),
             transitions: commits.read_transitions(&volume)?,
             before: volume.view_of(&commits.commits[0].parents)?,
-            local_paths: local_entries.filter_map(|entry| entry.path).collect(),
+            local_paths,
             unreadable: HashMap::new(),
             secured: None,
             volume,

@@ -10,7 +10,7 @@ use cellfs_storage::git::gc::{GcSizes, RepoSize};
 use cellfs_volume::Volume;
 
 use super::RetentionService;
-use super::reports::{ExpiryReport, RepoSizeReport, VolumeGcReport};
+use super::reports::{ExpiryReport, VolumeGcReport};
 use crate::blocking::Blocking;
 
 fn compact_repository(
@@ -39,16 +39,10 @@ fn compact_repository(
             )));
         }
     };
-    let [before, after] =
-        [pruned_from.unwrap_or(done.before), done.after].map(|s| RepoSizeReport {
-            packs: s.packs,
-            objects: s.objects,
-            bytes: s.bytes,
-        });
     Ok(VolumeGcReport {
         volume: v.name().to_string(),
-        before,
-        after,
+        before: pruned_from.unwrap_or(done.before),
+        after: done.after,
         seconds: begin.elapsed().as_secs_f64(),
         expiry,
         missing_bytes,

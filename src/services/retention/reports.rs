@@ -2,6 +2,7 @@
 
 use cellfs_base::path::VolumePath;
 use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_storage::git::gc::RepoSize;
 use serde::{Deserialize, Serialize};
 
 use crate::mirrors::commands::MirrorHold;
@@ -12,9 +13,9 @@ pub struct VolumeGcReport {
     /// The volume's name.
     pub volume: String,
     /// The size before compaction.
-    pub before: RepoSizeReport,
+    pub before: RepoSize,
     /// The size after compaction.
-    pub after: RepoSizeReport,
+    pub after: RepoSize,
     /// The duration.
     pub seconds: f64,
     /// The deletion of expired large content.
@@ -22,17 +23,6 @@ pub struct VolumeGcReport {
     /// If the disk had no room to compact the repository: the most free bytes that it lacked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing_bytes: Option<u64>,
-}
-
-/// The size of a repository.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RepoSizeReport {
-    /// Number of packs.
-    pub packs: u64,
-    /// Number of packed objects, counting duplicates.
-    pub objects: u64,
-    /// Bytes on the disk, with indexes.
-    pub bytes: u64,
 }
 
 /// What a purge removes, and how far the nodes are.

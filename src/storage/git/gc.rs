@@ -15,6 +15,7 @@ use std::process::Command;
 
 use cellfs_base::durable;
 use cellfs_base::io_error::if_present;
+use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
 
 use super::repack::{
@@ -24,7 +25,7 @@ use super::repack::{
 use super::repo::BareRepo;
 
 /// Disk usage of a repository's objects.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepoSize {
     /// Number of packs.
     pub packs: u64,

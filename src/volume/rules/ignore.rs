@@ -145,6 +145,12 @@ impl Volume {
         Ok(entries)
     }
 
+    /// Lists the paths of the [`Self::local_entries`] that have one.
+    pub fn local_paths(&self) -> VolumeResult<Vec<VolumePath>> {
+        let entries = self.local_entries()?.into_iter();
+        Ok(entries.filter_map(|entry| entry.path).collect())
+    }
+
     /// Returns the path of a directory that the folder shows although an earlier view lacked it.
     fn uncommitted_path(&self, id: FileId) -> Option<VolumePath> {
         let table = self.lock();

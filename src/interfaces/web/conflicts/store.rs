@@ -4,7 +4,7 @@
 
 use cellfs_base::readable::format_bytes;
 use cellfs_services::history::commands::{RequestedResolution, ResolveCommand};
-use cellfs_services::volumes::reports::{ConflictReport, StoreDetails};
+use cellfs_services::volumes::reports::{PathConflict, StoreDetails};
 use hyper::StatusCode;
 use maud::{Html, html};
 
@@ -16,13 +16,13 @@ use crate::web::request::VolumePlace;
 use crate::web::widgets::{badge, name, time};
 
 /// Returns whether the session may know of the conflict.
-pub(super) async fn is_visible(top: &VolumePlace<'_>, conflict: &ConflictReport) -> bool {
+pub(super) async fn is_visible(top: &VolumePlace<'_>, conflict: &PathConflict) -> bool {
     let place = top.with_path(conflict.path.clone());
     top.request.is_owner() || place.stat(None).await.is_ok()
 }
 
 /// Returns a text that changes with the sides, and when the store changes after they have met.
-fn seen_text(conflict: &ConflictReport) -> String {
+fn seen_text(conflict: &PathConflict) -> String {
     let sides = conflict.copies.iter().map(|side| side.path.to_string());
     let has_changed = conflict.store.iter().map(|store| store.changed.to_string());
     fingerprint(&Vec::from_iter(sides.chain(has_changed)))
@@ -30,7 +30,7 @@ fn seen_text(conflict: &ConflictReport) -> String {
 
 pub(super) fn render(
     place: &VolumePlace<'_>,
-    conflict: &ConflictReport,
+    conflict: &PathConflict,
     store: &StoreDetails,
 ) -> Html {
     let is_owner = place.request.is_owner();
@@ -76,7 +76,7 @@ pub(super) fn render(
 /// Settles the store. Returns `None` if the conflict has changed since the page showed it.
 pub(super) async fn resolve(
     place: &VolumePlace<'_>,
-    conflict: &ConflictReport,
+    conflict: &PathConflict,
 ) -> PageResult<Option<ActionOutcome>> {
     let request = place.request;
     if !request.is_owner() {

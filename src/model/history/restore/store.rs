@@ -61,10 +61,9 @@ impl VolumeHistory {
                     && !barred.contains(&(entry.id, entry.name.clone()))
             },
         };
-        // Readable content is in the repository, so none needs staging.
-        let mut keep = |_: &_, _| Ok(());
         let sight = self.present(now);
-        let mut planner = RestorePlanner::new(sight, &source, mint, &mut keep);
+        // Readable content is in the repository, so none needs staging.
+        let mut planner = RestorePlanner::new(sight, &source, mint, None);
         planner.spares_links = true;
         planner.restore_members(then, place)?;
         let mut plan = planner.finish()?;

@@ -8,7 +8,7 @@ use cellfs_volume::Volume;
 use cellfs_volume::rules::attribute_scan::{WARNINGS_MAX, check_merge_encoding};
 
 use super::VolumeService;
-use super::reports::ConflictReport;
+use super::reports::PathConflict;
 
 /// For less, a conversion is not worth what it changes.
 const SUGGESTED_MEDIA_BYTES: u64 = 50_000_000;
@@ -45,7 +45,7 @@ impl VolumeService {
     }
 
     /// Describes the mistakes and file encodings that can be the cause of conflicts.
-    pub fn conflict_warnings(&self, volume: &Volume, conflicts: &[ConflictReport]) -> Vec<String> {
+    pub fn conflict_warnings(&self, volume: &Volume, conflicts: &[PathConflict]) -> Vec<String> {
         let mut warnings = self.attribute_warnings(volume);
         let of_files = conflicts.iter().filter(|conflict| conflict.store.is_none());
         for conflict in of_files.take(WARNINGS_MAX) {

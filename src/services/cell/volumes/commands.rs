@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::VolumeService;
 use super::lost::ListLossesCommand;
 use super::reports::{
-    ConflictReport, IgnoreReport, VersionReport, VolumeHostsReport, VolumeSummary,
+    IgnoreReport, PathConflict, PathConflictVersion, VolumeHostsReport, VolumeSummary,
 };
 use crate::blocking::Blocking;
 use crate::roles::hosts::{SETTING_PREFIX, require_reachable_host};
@@ -227,7 +227,7 @@ pub(crate) fn summarize(volume: &Volume) -> VolumeSummary {
 }
 
 /// Lists the refs with conflict names in the form of file conflicts. The paths are full ref names.
-pub fn ref_conflicts(volume: &Volume) -> CommandResult<Vec<ConflictReport>> {
+pub fn ref_conflicts(volume: &Volume) -> CommandResult<Vec<PathConflict>> {
     let view = volume.view();
     let table = volume
         .store()
@@ -238,7 +238,7 @@ pub fn ref_conflicts(volume: &Volume) -> CommandResult<Vec<ConflictReport>> {
         let author = authors
             .entry(stamp.branch)
             .or_insert_with(|| volume.store().author_of(&view, stamp));
-        VersionReport {
+        PathConflictVersion {
             path: VolumePath::new(name.as_bytes()).unwrap_or_default(),
             kind: if name.starts_with(TAGS) {
                 "tag"
@@ -248,23 +248,21 @@ pub fn ref_conflicts(volume: &Volume) -> CommandResult<Vec<ConflictReport>> {
             .to_owned(),
             node: author.map(|node| node.to_string()).unwrap_or_default(),
             time: volume.commit_times().time_of(stamp).seconds(),
-            ..VersionReport::default()
+            ..PathConflictVersion::default()
         }
     };
     let mut conflicts = BTreeMap::new();
     for (name, entry) in table.conflicts() {
         let copy = version(name, entry.stamp);
         let pushed_as = &entry.pushed_as;
-        let conflict = conflicts
-            .entry(pushed_as)
-            .or_insert_with(|| ConflictReport {
-                path: VolumePath::new(pushed_as.as_bytes()).unwrap_or_else(|_| copy.path.clone()),
-                main: table
-                    .visible
-                    .get(pushed_as)
-                    .map(|main| version(pushed_as, main.stamp)),
-                ..ConflictReport::default()
-            });
+        let conflict = conflicts.entry(pushed_as).or_insert_with(|| PathConflict {
+            path: VolumePath::new(pushed_as.as_bytes()).unwrap_or_else(|_| copy.path.clone()),
+            main: table
+                .visible
+                .get(pushed_as)
+                .map(|main| version(pushed_as, main.stamp)),
+            ..PathConflict::default()
+        });
         conflict.copies.push(copy);
     }
     Ok(conflicts.into_values().collect())

@@ -89,8 +89,7 @@ fn suggest(snapshot: &VolumeSnapshot) -> HistoryResult<Vec<IgnoreSuggestion>> {
 
 /// Returns the topmost local path that contains `path`, if `path` is local.
 pub fn local_ancestor(volume: &Volume, path: &VolumePath) -> CommandResult<Option<VolumePath>> {
-    let entries = volume.local_entries()?;
-    let mut paths = entries.into_iter().filter_map(|entry| entry.path);
+    let mut paths = volume.local_paths()?.into_iter();
     Ok(paths.find(|local| path.starts_with(local)))
 }
 
@@ -139,8 +138,7 @@ impl VolumeService {
             let now = history_tip(&volume.view());
             report.suggestions = suggest(&self.history(&volume).current_snapshot(&now))?;
         } else {
-            let entries = volume.local_entries()?;
-            report.local = entries.into_iter().filter_map(|entry| entry.path).collect();
+            report.local = volume.local_paths()?;
         }
         let count = report.local.len() + report.suggestions.len();
         report.more = count.saturating_sub(PATHS_MAX) as u64;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::repositories::RepositoryCommands;
+pub use cellfs_model::history::conflicts::{PathConflict, PathConflictVersion};
 pub use cellfs_model::history::stores::StoreDetails;
 use serde::{Deserialize, Serialize};
 
@@ -21,51 +21,6 @@ pub struct MountStatus {
     /// The nodes that `fsync` waits for, if the folder has the option `level`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<ConsistencyLevel>,
-}
-
-/// A path with several concurrent versions.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConflictReport {
-    /// The conflicted path.
-    pub path: VolumePath,
-    /// The version shown at the path. Null if the path was deleted.
-    pub main: Option<VersionReport>,
-    /// The remaining versions, shown as conflict copies.
-    pub copies: Vec<VersionReport>,
-    /// For a git repository in the folder, whose copies are refs, the commands that settle them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub repository: Option<RepositoryCommands>,
-    /// For a store, whose copies are its states below `.cellfs/at`, what else is known of it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub store: Option<StoreDetails>,
-}
-
-impl ConflictReport {
-    /// Returns whether a node has appended to the file without knowing that an upload over it had broken off.
-    #[must_use]
-    pub fn is_mixed_upload(&self) -> bool {
-        self.copies.is_empty()
-            && self.repository.is_none()
-            && self.main.as_ref().is_some_and(|main| main.kind == "file")
-    }
-}
-
-/// A version of a conflicted file.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VersionReport {
-    /// The path showing the version.
-    pub path: VolumePath,
-    /// `file`, `link` or `directory`; for a git repository, `repository` or `ref`; for a side that has
-    /// removed a store, `deleted`.
-    pub kind: String,
-    /// The author's node id. Empty if unknown.
-    pub node: String,
-    /// The author's name. Empty if unknown.
-    pub name: String,
-    /// The write time in Unix seconds.
-    pub time: i64,
-    /// The size in bytes.
-    pub size: u64,
 }
 
 /// The local paths of a volume, or candidates for such paths.

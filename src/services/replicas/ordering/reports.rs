@@ -190,11 +190,7 @@ None => format!("--volume {name} {}", dir.for_shell()),
     pub(super) fn describe_local_paths(&self, volume: &Volume) -> Option<String> {
         let directories =
             Some(volume.ordered().directories()).filter(|directories| !directories.is_empty())?;
-        let mut paths = volume
-            .local_entries()
-            .ok()?
-            .into_iter()
-            .filter_map(|entry| entry.path);
+        let mut paths = volume.local_paths().ok()?.into_iter();
         let path = paths.find(|path| {
             directories
                 .iter()
