@@ -55,6 +55,20 @@ impl VolumePath {
         path
     }
 
+    /// Returns the directory above and the last name, or `None` for the root.
+    #[must_use]
+    pub fn split_last(&self) -> Option<(Self, EntryName)> {
+        let mut names = self.names();
+        let name = names.pop()?;
+        Some((Self::from_names(&names), name))
+    }
+
+    /// Returns the directory above. The root is its own parent.
+    #[must_use]
+    pub fn parent(&self) -> Self {
+        self.split_last().map(|(dir, _)| dir).unwrap_or_default()
+    }
+
     /// Returns the path as bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {

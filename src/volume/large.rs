@@ -259,7 +259,8 @@ impl LargeFiles {
     }
 }
 
-pub(crate) fn object_kind(node: ManifestNodeKind) -> ObjectKind {
+/// Returns the kind of git object that stores a node of a manifest.
+pub fn object_kind(node: ManifestNodeKind) -> ObjectKind {
     match node {
         ManifestNodeKind::Blob => ObjectKind::Blob,
         ManifestNodeKind::Tree => ObjectKind::Tree,

@@ -22,6 +22,7 @@ use cellfs_storage::chunk::manifest::{HEAD_BYTES, ManifestCursor, ManifestHead, 
 use cellfs_storage::chunk::store::ChunkSalvager;
 use cellfs_storage::chunk::{Sha256, cut, pointer};
 use cellfs_storage::git::objects::{ObjectError, ObjectKind, ObjectStore, id_of};
+use cellfs_volume::large::object_kind;
 use rustix::fs::{Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 
@@ -260,10 +261,7 @@ impl ExtractionContentReader {
         id: &Oid,
         kind: ManifestNodeKind,
     ) -> Result<Arc<Vec<u8>>, ObjectError> {
-        match kind {
-            ManifestNodeKind::Blob => self.object(id, ObjectKind::Blob),
-            ManifestNodeKind::Tree => self.object(id, ObjectKind::Tree),
-        }
+        self.object(id, object_kind(kind))
     }
 
     fn blob(&self, id: &Oid) -> Result<Arc<Vec<u8>>, ContentFailure> {

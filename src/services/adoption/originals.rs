@@ -164,9 +164,8 @@ pub fn open_below(top: &OwnedFd, path: &VolumePath) -> io::Result<OwnedFd> {
 
 /// Opens the directory that holds `path` below `top`, and returns it with the last name of the path.
 pub fn open_parent(top: &OwnedFd, path: &VolumePath) -> io::Result<(OwnedFd, EntryName)> {
-    let mut names = path.names();
-    let name = names.pop().ok_or(io::ErrorKind::NotFound)?;
-    Ok((open_below(top, &VolumePath::from_names(&names))?, name))
+    let (dir, name) = path.split_last().ok_or(io::ErrorKind::NotFound)?;
+    Ok((open_below(top, &dir)?, name))
 }
 
 /// Returns whether a directory has the entries that every git directory has.

@@ -56,12 +56,6 @@ fn find_outlived<'a>(
     versions.find(|version| ended_later(version) && has_content(version.content))
 }
 
-fn split_path(path: &VolumePath) -> Option<(VolumePath, EntryName)> {
-    let mut names = path.names();
-    let name = names.pop()?;
-    Some((VolumePath::from_names(&names), name))
-}
-
 /// Compares the originals with a volume's present and past.
 struct OriginalsJudge<'a> {
     volume: &'a Volume,
@@ -194,7 +188,7 @@ impl OriginalsJudge<'_> {
             let store = finder.store_of(path).map_err(VolumeError::from)?;
             stores.extend(store.map(|store| (store.path.clone(), store)));
 
-            let Some((dir, name)) = split_path(path) else {
+            let Some((dir, name)) = path.split_last() else {
                 continue;
             };
             let database = database_name(&name).unwrap_or(name);
@@ -274,7 +268,7 @@ impl OriginalsJudge<'_> {
                 continue;
             }
             // A repository that returns brings its working tree.
-            let whole = match split_path(&git_dir) {
+            let whole = match git_dir.split_last() {
                 Some((tree, name)) if !is_shared && name.as_bytes() == GIT_DIRECTORY => tree,
                 _ => git_dir.clone(),
             };

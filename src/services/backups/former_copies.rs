@@ -22,11 +22,12 @@ const DIR_NAME: &str = "former-cell";
 /// The directory with the large content of the copies, in the node's place on a second disk.
 const SECOND_DISK_DIR: &str = ".former-cell";
 
-fn list_dirs(dir: &Path) -> Vec<PathBuf> {
+/// Lists the entries of a directory, as far as they can be read.
+pub(crate) fn list_sorted_paths(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut dirs = Vec::from_iter(entries.map(|entry| entry.path()));
-    dirs.sort();
-    dirs
+    let mut paths = Vec::from_iter(entries.map(|entry| entry.path()));
+    paths.sort();
+    paths
 }
 
 /// Moves closed volumes out of the node's use, so that it gets them anew from the members.
@@ -61,8 +62,8 @@ pub fn set_volumes_aside(state: &Path, ids: &[VolumeName]) -> CommandResult<()> 
 
 /// Returns whether the node has a copy of a volume, or its large content, from a former cell.
 pub(super) fn has_former_copy(state: &Path, id: &VolumeName) -> bool {
-    let copies = list_dirs(&state.join(DIR_NAME)).into_iter();
-    let contents = list_dirs(&state.join(LINK).join(SECOND_DISK_DIR));
+    let copies = list_sorted_paths(&state.join(DIR_NAME)).into_iter();
+    let contents = list_sorted_paths(&state.join(LINK).join(SECOND_DISK_DIR));
     let mut places = copies.map(|dir| dir.join("volumes")).chain(contents);
     places.any(|place| place.join(id.as_str()).exists())
 }
@@ -72,7 +73,7 @@ pub(super) fn has_former_copy(state: &Path, id: &VolumeName) -> bool {
 pub(crate) fn list_former_copies(state: &Path) -> Vec<Vec<PathBuf>> {
     let mut copies = BTreeMap::<_, Vec<PathBuf>>::new();
     for parent in [state.join(DIR_NAME), state.join(LINK).join(SECOND_DISK_DIR)] {
-        for dir in list_dirs(&parent) {
+        for dir in list_sorted_paths(&parent) {
             let name = dir.file_name().unwrap_or_default().to_owned();
             copies.entry(name).or_default().push(dir);
         }
@@ -85,9 +86,9 @@ pub(crate) fn list_former_copies(state: &Path) -> Vec<Vec<PathBuf>> {
 pub fn describe_former_copies(state: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     let second_disk = state.join(LINK).join(SECOND_DISK_DIR);
-    for dir in list_dirs(&state.join(DIR_NAME)) {
+    for dir in list_sorted_paths(&state.join(DIR_NAME)) {
         let path = quote_for_shell(&dir);
-        for volume in list_dirs(&dir.join("volumes")) {
+        for volume in list_sorted_paths(&dir.join("volumes")) {
             let id = volume.file_name().unwrap_or_default().display();
             lines.push(format!(
                 "volume {id}: this cell was brought back from a backup, so the node has set aside its earlier copy, which has \
@@ -96,7 +97,7 @@ pub fn describe_former_copies(state: &Path) -> Vec<String> {
             ));
         }
     }
-    for dir in list_dirs(&second_disk) {
+    for dir in list_sorted_paths(&second_disk) {
         let name = dir.file_name().unwrap_or_default();
         if !state.join(DIR_NAME).join(name).exists() {
             lines.push(format!(

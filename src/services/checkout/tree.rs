@@ -411,11 +411,10 @@ impl VolumeCheckout {
 
     /// Returns whether a path is that of a log whose database is outdated. SQLite would mix the two.
     fn awaits_database(&self, path: &VolumePath) -> bool {
-        let mut names = path.names();
-        let Some(name) = names.pop().as_ref().and_then(database_name) else {
+        let Some(name) = path.names().pop().as_ref().and_then(database_name) else {
             return false;
         };
-        let database = VolumePath::from_names(&names).join(&name);
+        let database = path.parent().join(&name);
         self.waiting.contains(&database)
             || self.failed.contains_key(&database)
             || self.replacements.contains_key(&database)
@@ -431,9 +430,8 @@ impl VolumeCheckout {
         out: &mut CheckoutDirectory,
         path: &VolumePath,
     ) -> io::Result<()> {
-        let mut names = path.names();
-        let database = names.pop();
-        let dir = VolumePath::from_names(&names);
+        let database = path.names().pop();
+        let dir = path.parent();
         let root = out.root.clone();
         let mut trail = OpenDirectoryTrail::default();
         for name in database.iter().flat_map(sidecar_names) {
@@ -471,12 +469,10 @@ impl VolumeCheckout {
         let mut found = match self.locate(&root, trail, path) {
             Err(error) if is_missing_directory(&error) => {
                 // A directory of the checkout was removed from outside, or the view has no directory there.
-                let names = path.names();
-                let parent = VolumePath::from_names(&names[..names.len().saturating_sub(1)]);
                 self.waiting.remove(path);
                 self.failed.remove(path);
                 self.failed
-                    .extend(wanted.map(|_| (parent, error.to_string())));
+                    .extend(wanted.map(|_| (path.parent(), error.to_string())));
                 return Ok(BTreeSet::new());
             }
             found => found?,

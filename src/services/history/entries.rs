@@ -137,11 +137,9 @@ impl HiddenPaths {
     }
 
     pub(super) fn hides(&mut self, path: &VolumePath, is_directory: bool) -> VolumeResult<bool> {
-        let mut names = path.names();
-        let Some(name) = names.pop() else {
+        let Some((dir, name)) = path.split_last() else {
             return Ok(false);
         };
-        let dir = VolumePath::from_names(&names);
         if !self.directories.contains_key(&dir) {
             self.directories.insert(dir.clone(), self.root.at(&dir)?);
         }

@@ -26,11 +26,8 @@ use crate::volumes::commands::PathRequest;
 const AUTHOR_CHARS_MAX: usize = 32;
 
 fn split(path: &VolumePath) -> CommandResult<(VolumePath, EntryName)> {
-    let mut names = path.names();
-    let name = names
-        .pop()
-        .ok_or_else(|| CommandError::usage("name a file"))?;
-    Ok((VolumePath::from_names(&names), name))
+    path.split_last()
+        .ok_or_else(|| CommandError::usage("name a file"))
 }
 
 /// Returns a name such as `plan (laptop).txt`, or `plan (laptop 2).txt` for the second try.

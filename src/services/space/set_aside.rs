@@ -19,7 +19,7 @@ use cellfs_volume::{LocalEntry, Volume, ordered};
 use super::SpaceService;
 use super::disk::measure_place;
 use super::reports::{SetAsideItem, SetAsideRemoval};
-use crate::backups::former_copies::list_former_copies;
+use crate::backups::former_copies::{list_former_copies, list_sorted_paths};
 
 /// So many items fit one answer.
 pub(super) const ITEMS_MAX: usize = 200;
@@ -100,13 +100,6 @@ impl AsideEntry {
     }
 }
 
-fn list_paths(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut paths = Vec::from_iter(entries.map(|entry| entry.path()));
-    paths.sort();
-    paths
-}
-
 /// Returns the entries that the names select: each by its own path, or by that of the directory that holds it. Pure.
 fn select<'a>(
     all: &'a [AsideEntry],
@@ -171,7 +164,7 @@ impl SpaceService {
             (AsideKind::DamagedJournal, dir.join("journal/damaged")),
             (AsideKind::DamagedPack, content.join("chunks/lost")),
         ] {
-            for path in list_paths(&holder) {
+            for path in list_sorted_paths(&holder) {
                 add(kind, vec![path]);
             }
         }

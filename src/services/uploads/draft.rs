@@ -78,9 +78,8 @@ impl DraftRecord {
 
     /// Notes which directory is above the path now.
     pub(super) fn note_directory(&mut self, volume: &Volume) -> UploadResult<()> {
-        let mut names = VolumePath::new(&self.path).unwrap_or_default().names();
-        names.pop();
-        self.directory = volume.find_directory(&VolumePath::from_names(&names))?;
+        let path = VolumePath::new(&self.path).unwrap_or_default();
+        self.directory = volume.find_directory(&path.parent())?;
         Ok(())
     }
 }

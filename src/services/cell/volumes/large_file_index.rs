@@ -39,6 +39,7 @@ use cellfs_storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectSto
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::history::chain::{self, CommitStorage};
+use cellfs_volume::large::object_kind;
 use cellfs_volume::removal::versions::VersionIndex;
 use indexmap::IndexMap;
 use smallvec::SmallVec;
@@ -290,7 +291,7 @@ impl LargeFileIndex {
                 return Err(malformed(format!("it has {size} bytes")));
             }
         }
-        repo.get(id, git_kind(kind))
+        repo.get(id, object_kind(kind))
     }
 
     /// Returns how much of a file is stored locally. Checks every chunk if the file has no complete
@@ -394,7 +395,7 @@ impl LargeFileIndex {
         for file in files {
             let mut head = None;
             let mut put = |kind: ManifestNodeKind, data: Vec<u8>| {
-                let kind = git_kind(kind);
+                let kind = object_kind(kind);
                 let id = id_of(kind, &data);
                 // The head comes last.
                 head = manifest::parse_head(&data).ok();
@@ -427,13 +428,6 @@ impl LargeFileIndex {
 /// Returns the git object id of a manifest head.
 pub fn head_id(head: &ManifestHead) -> Oid {
     id_of(ObjectKind::Blob, &head.encode())
-}
-
-fn git_kind(kind: ManifestNodeKind) -> ObjectKind {
-    match kind {
-        ManifestNodeKind::Blob => ObjectKind::Blob,
-        ManifestNodeKind::Tree => ObjectKind::Tree,
-    }
 }
 
 #[cfg(test)]

@@ -155,9 +155,7 @@ impl OrderingService {
             .into_iter()
             .find(|folder| folder.volume == volume.name().as_str());
         let contested = databases::list_contested(volume).into_iter().map(|path| {
-            let mut names = path.names();
-            names.pop();
-            let dir = VolumePath::from_names(&names);
+            let dir = path.parent();
             let dir = match &folder {
                 Some(folder) => cellfs_base::path::quote_for_shell(&folder.dir.join(dir.to_string())),
                 None if dir.is_root() => format!("--volume {name} ."),
