@@ -194,6 +194,20 @@ mod tests {
     }
 
     #[test]
+    fn a_path_splits_into_its_parent_and_its_name() {
+        for (given, parent, name) in [
+            ("a/b/c", "a/b", Some("c")),
+            ("a", "", Some("a")),
+            ("", "", None),
+        ] {
+            let path = VolumePath::new(given.as_bytes()).expect("a path");
+            assert_eq!(path.parent().to_string(), parent);
+            let last = path.split_last().map(|(_, name)| name.to_string());
+            assert_eq!(last.as_deref(), name);
+        }
+    }
+
+    #[test]
     fn commands_can_be_pasted_into_a_shell() {
         for (path, word) in [
             (&b"a/b.txt"[..], "a/b.txt"),

@@ -47,14 +47,6 @@ pub struct PathConflict {
     pub store: Option<StoreDetails>,
 }
 
-/// The conflicts of one state with its unsettled stores.
-#[derive(Debug)]
-pub(super) struct CachedConflicts {
-    state: RecordState,
-    stores: Arc<Vec<UnsettledStore>>,
-    conflicts: Arc<Vec<PathConflict>>,
-}
-
 impl PathConflict {
     /// Returns whether a node has appended to the file without knowing that an upload over it had broken off.
     #[must_use]
@@ -63,6 +55,14 @@ impl PathConflict {
             && self.repository.is_none()
             && self.main.as_ref().is_some_and(|main| main.kind == "file")
     }
+}
+
+/// The conflicts of one state with its unsettled stores.
+#[derive(Debug)]
+pub(super) struct CachedConflicts {
+    state: RecordState,
+    stores: Arc<Vec<UnsettledStore>>,
+    conflicts: Arc<Vec<PathConflict>>,
 }
 
 /// A version involved in a conflict.
