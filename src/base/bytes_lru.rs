@@ -86,12 +86,6 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
         self.values.peek(key).map(|(v, _)| v)
     }
 
-    /// Returns whether `key` is cached.
-    #[must_use]
-    pub fn contains(&self, key: &K) -> bool {
-        self.values.contains(key)
-    }
-
     /// Inserts a value of size `bytes`. Skips a value that would take too much of the capacity.
     pub fn put(&mut self, key: K, value: V, bytes: usize) {
         if bytes > self.value_bytes_max {
@@ -155,7 +149,7 @@ mod tests {
 
         assert!(cache.get(&0).is_some());
         assert!(cache.clear_if_idle());
-        assert!(!cache.contains(&0));
+        assert!(cache.peek(&0).is_none());
 
         (0..50).for_each(|key| cache.put(key, (), 1));
         assert!(!cache.clear_if_idle() && !cache.clear_if_idle());
@@ -189,6 +183,6 @@ mod tests {
         c.put(2, 20, 5);
         assert_eq!((c.peek(&2), c.bytes), (Some(&20), 75));
         c.put(9, 9, 11);
-        assert!(!c.contains(&9), "too large");
+        assert!(c.peek(&9).is_none(), "too large");
     }
 }

@@ -35,11 +35,6 @@ impl<K: Ord, V> CompactMap<K, V> {
         one.into_iter().chain(many.into_iter().flatten())
     }
 
-    /// Lists the keys in order.
-    pub fn keys(&self) -> impl Iterator<Item = &K> {
-        self.iter().map(|(key, _)| key)
-    }
-
     /// Lists the values in the order of their keys.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, value)| value)

@@ -51,12 +51,7 @@ pub struct TaskHandle<T> {
 }
 
 impl<T> TaskHandle<T> {
-    /// Cancels the task at its next `await`.
-    pub fn abort(&self) {
-        self.handle.abort();
-    }
-
-    /// Returns a handle that can only cancel the task.
+    /// Returns a handle that can only cancel the task, at its next `await`.
     #[must_use]
     pub fn abort_handle(&self) -> AbortHandle {
         self.handle.abort_handle()
@@ -121,7 +116,7 @@ mod tests {
         assert!(panicked.await.unwrap_err().is_panic());
 
         let endless = spawn(std::future::pending::<()>());
-        endless.abort();
+        endless.abort_handle().abort();
         assert!(endless.await.unwrap_err().is_cancelled());
     }
 }
