@@ -5,7 +5,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_model::history::resolve::ConflictChoice;
 use cellfs_model::history::{HistoryError, VolumeHistory};
 use cellfs_model::record::change::RecordChange;
-use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
+use cellfs_storage::git::objects::MemoryStore;
 use testkit::SeededRng;
 
 use super::*;
@@ -26,18 +26,14 @@ fn commit_changes(
         &VolumeHistory,
         &cellfs_model::history::HistoryTip,
         &mut dyn FnMut() -> cellfs_base::id::FileId,
-        &mut dyn FnMut(&Oid, Arc<Vec<u8>>) -> cellfs_model::history::HistoryResult<()>,
+        &MemoryStore,
     ) -> cellfs_model::history::HistoryResult<Vec<RecordChange>>
     + Send
     + 'static,
 ) -> cellfs_model::history::HistoryResult<Option<Oid>> {
     let h = history(v);
     let made = v.apply_changes(move |view, stage, mint| {
-        let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
-            stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
-            Ok(())
-        };
-        let changes = make(&h, &history_tip(view), mint, &mut keep)?;
+        let changes = make(&h, &history_tip(view), mint, stage)?;
         Ok(ChangeRequest {
             changes,
             message: "m".to_owned(),
@@ -55,7 +51,7 @@ pub(super) fn restore(
     let p = path(p);
     let at = at.to_owned();
     let past = history(v).snapshot_at(&history_tip(&v.view()), &at)?;
-    commit_changes(v, move |h, now, mint, keep| {
+    commit_changes(v, move |h, now, mint, stage| {
         let source = cellfs_model::history::restore::RestoreSource {
             snapshot: &past,
             spec: &at,
@@ -64,7 +60,7 @@ pub(super) fn restore(
             pointers: &Default::default(),
             is_readable: &|_| true,
         };
-        Ok(h.restore(now, &p, &source, mint, keep)?.changes)
+        Ok(h.restore(now, &p, &source, mint, Some(stage))?.changes)
     })
 }
 
@@ -74,7 +70,7 @@ pub(super) fn resolve(
     take: ConflictChoice,
 ) -> cellfs_model::history::HistoryResult<Option<Oid>> {
     let p = path(p);
-    commit_changes(v, move |h, now, _, keep| h.resolve(now, &p, &take, keep))
+    commit_changes(v, move |h, now, _, stage| h.resolve(now, &p, &take, stage))
 }
 
 /// Commits everything and returns the head's id.
@@ -330,7 +326,7 @@ fn three_way_conflict_reports_every_author() {
             .merges
             .iter()
             .filter(|m| m.sides.len() == 3)
-            .map(|m| (m.what, m.path.to_string()))
+            .map(|m| (m.what.as_str(), m.path.to_string()))
             .collect();
         let expected = [
             ("copy", "dir/same"),
