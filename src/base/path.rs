@@ -158,6 +158,36 @@ impl<'de> Deserialize<'de> for VolumePath {
     }
 }
 
+/// Returns the names of a path. The empty path has none.
+pub fn components(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
+    path.split(|byte| *byte == b'/')
+        .filter(|name| !name.is_empty())
+}
+
+/// Joins two paths, either of which may be empty.
+pub fn join_paths(first: &[u8], second: &[u8]) -> Vec<u8> {
+    if first.is_empty() || second.is_empty() {
+        return [first, second].concat();
+    }
+    [first, b"/", second].concat()
+}
+
+/// Returns the rest of a path that lies below the directory `dir`.
+pub fn strip_directory<'a>(path: &'a [u8], dir: &[u8]) -> Option<&'a [u8]> {
+    if dir.is_empty() {
+        return Some(path);
+    }
+    path.strip_prefix(dir)?.strip_prefix(b"/")
+}
+
+/// Splits a path into its directory and its last name.
+pub fn split_last_name(path: &[u8]) -> (&[u8], &[u8]) {
+    match path.iter().rposition(|byte| *byte == b'/') {
+        Some(slash) => (&path[..slash], &path[slash + 1..]),
+        None => (&[], path),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -27,7 +27,7 @@ use cellfs_base::io_error::if_present;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::lock::StateLock;
-use cellfs_model::history::{HistoryTip, VolumeHistory};
+use cellfs_past::{HistoryTip, VolumeHistory};
 use cellfs_services::backups::list_renamed_volumes;
 use cellfs_services::members::standing::NodeStanding;
 use cellfs_services::volumes::awaited::{AwaitedMarks, NotReceived};

@@ -9,14 +9,11 @@
 //! ([`diff`]), content commits ([`view`]) and imports of pushed commits ([`git_import`]). Uses no
 //! threads, disk or clock.
 
-pub mod databases;
 pub mod diff;
 pub mod directory_renames;
 pub mod escape;
 pub mod forms;
 pub mod git_import;
-pub mod groups;
-pub mod idle;
 pub mod intent;
 pub mod join;
 pub mod left_behind;
@@ -24,11 +21,9 @@ pub mod link_target;
 pub mod project;
 pub mod pushed_tree;
 pub mod ref_table;
-pub mod repository;
 pub mod retarget;
 pub mod separate;
 pub mod similarity;
-pub mod stores;
 pub mod trash;
 pub mod unrecorded;
 pub mod vacated_paths;

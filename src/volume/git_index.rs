@@ -1,6 +1,6 @@
 //! Gives git's index the `stat` data of this node, so that git reads only the files that have changed.
 //!
-//! A commit stores the [shared form](cellfs_model::merge::repository::index_stat) of an index. Before a program first
+//! A commit stores the [shared form](cellfs_programs::git::index_stat) of an index. Before a program first
 //! opens that form, the node fills in an entry if the staged id is that of the file's blob. A large file, a filtered
 //! file and a repository with SHA-256 have other ids, so the node also remembers which versions its own git has accepted.
 //!
@@ -18,10 +18,10 @@ use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
 use cellfs_base::sync::lock;
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::merge::repository::directory::decoded_bytes_max;
-use cellfs_model::merge::repository::index_stat::{IndexBytes, IndexedFile, NodeStat};
-use cellfs_model::merge::repository::layout::find_working_tree;
 use cellfs_model::record::model::{FileKind, TypedBlob};
+use cellfs_programs::git::directory::decoded_bytes_max;
+use cellfs_programs::git::index_stat::{IndexBytes, IndexedFile, NodeStat};
+use cellfs_programs::git::layout::find_working_tree;
 
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber};

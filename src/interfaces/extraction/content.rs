@@ -16,7 +16,7 @@ use cellfs_base::cid::Cid;
 use cellfs_base::format;
 use cellfs_base::id::Oid;
 use cellfs_base::record_file::RecordFile;
-use cellfs_model::history::snapshot::VolumeSnapshot;
+use cellfs_past::snapshot::VolumeSnapshot;
 use cellfs_storage::chunk::manifest;
 use cellfs_storage::chunk::manifest::{HEAD_BYTES, ManifestCursor, ManifestHead, ManifestNodeKind};
 use cellfs_storage::chunk::store::ChunkSalvager;

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cellfs_base::id::Oid;
+use cellfs_base::path::{components, join_paths, split_last_name};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 
 use crate::merge::git_import::renames::{self, RenameCandidate};
-use crate::merge::repository::directory::{components, join_paths, split_last_name};
 use crate::record::RecordResult;
 use crate::record::git_tree::{self, GITLINK, GitTreeEdits, TREE, TreeEntry};
 use crate::record::tree_difference::walk_difference;

@@ -121,7 +121,7 @@ impl EntryTarget<'_> {
 
 impl VisibleEntry {
     /// Returns the place of the entry as the destination of an operation.
-    pub(crate) fn target(&self) -> EntryTarget<'_> {
+    pub fn target(&self) -> EntryTarget<'_> {
         EntryTarget {
             dirs: &self.parents,
             name: &self.name,
@@ -470,7 +470,7 @@ pub fn set_fields(entry: &VisibleEntry, fields: &[MetadataUpdate]) -> Vec<Record
 }
 
 /// Returns whether changes create a file, as a write to a conflict copy may.
-pub(crate) fn creates_file(changes: &[RecordChange]) -> bool {
+pub fn creates_file(changes: &[RecordChange]) -> bool {
     changes
         .iter()
         .any(|c| matches!(c, RecordChange::Create { .. }))
@@ -497,7 +497,7 @@ fn primary_version(
 }
 
 /// Returns the files that have any of `versions`, in order.
-pub(crate) fn files_of(versions: &[VersionRef]) -> impl Iterator<Item = FileId> {
+pub fn files_of(versions: &[VersionRef]) -> impl Iterator<Item = FileId> {
     BTreeSet::from_iter(versions.iter().map(|v| v.id)).into_iter()
 }
 

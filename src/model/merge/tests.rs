@@ -5,15 +5,12 @@ mod cost;
 mod derived;
 mod examples;
 mod history;
-mod idle;
 mod laws;
 mod links;
-mod repositories;
 mod rule_versions;
 mod temporary;
 mod unrecorded;
 mod walks;
-mod world;
 
 use std::collections::BTreeMap;
 

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, HashSet};
 
 use cellfs_base::id::Oid;
+use cellfs_base::path::components;
 use cellfs_storage::git::objects::ObjectStore;
 
 use crate::merge::git_import::renames::{self, RenameCandidate};
-use crate::merge::repository::directory::components;
 use crate::record::RecordResult;
 use crate::record::git_tree::{self, GITLINK, TREE, join_path};
 use crate::record::tree_difference::walk_difference;

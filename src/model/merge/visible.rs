@@ -213,7 +213,7 @@ pub fn entries_for_name(
 }
 
 /// Returns the entry of a file at its primary name, or else at its first hard link.
-pub(crate) fn find_file(
+pub fn find_file(
     src: RecordStore<'_>,
     state: &RecordState,
     id: FileId,
@@ -284,7 +284,7 @@ impl UnifiedDirCache {
 }
 
 /// Returns the sorted ids of the directories at `name`.
-pub(crate) fn dirs_at(
+pub fn dirs_at(
     src: RecordStore<'_>,
     state: &RecordState,
     parents: &[FileId],

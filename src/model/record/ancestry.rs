@@ -80,7 +80,7 @@ impl<'a> Ancestry<'a> {
 
 impl<'a, C: WalkedCommit> Ancestry<'a, C> {
     /// Starts at `tips`, and gets the commits from `read`.
-    pub(crate) fn with_reader(
+    pub fn with_reader(
         read: impl Fn(&Oid) -> RecordResult<C> + 'a,
         tips: Vec<Oid>,
         order: AncestryOrder,

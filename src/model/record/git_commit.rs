@@ -49,12 +49,12 @@ impl GitCommit {
     }
 
     /// Returns whether [`Self::by_cellfs`] has made the commit, or the original of a rewritten one.
-    pub(crate) fn is_by_cellfs(&self) -> bool {
+    pub fn is_by_cellfs(&self) -> bool {
         self.author == self.committer && self.author == identity(NAME, EMAIL, self.seconds())
     }
 
     /// Returns the name of the author, without the address.
-    pub(crate) fn author_name(&self) -> String {
+    pub fn author_name(&self) -> String {
         text_before(&self.author, b'<')
     }
 

@@ -31,7 +31,7 @@ pub struct TreeEntry {
 }
 
 impl TreeEntry {
-    pub(crate) fn new(mode: u32, name: impl Into<Vec<u8>>, id: Oid) -> Self {
+    pub fn new(mode: u32, name: impl Into<Vec<u8>>, id: Oid) -> Self {
         let name = name.into();
         Self { mode, name, id }
     }
@@ -43,7 +43,7 @@ impl TreeEntry {
     }
 
     /// Returns the file type that the mode stands for.
-    pub(crate) fn kind(&self) -> FileKind {
+    pub fn kind(&self) -> FileKind {
         match self.mode {
             TREE => FileKind::Dir,
             LINK => FileKind::Symlink,

@@ -158,7 +158,7 @@ pub struct FileMetadata {
 
 impl FileMetadata {
     /// Returns the extended attributes that are set, as programs see them.
-    pub(crate) fn into_xattrs(self) -> BTreeMap<XattrName, Vec<u8>> {
+    pub fn into_xattrs(self) -> BTreeMap<XattrName, Vec<u8>> {
         let all = self.xattrs.into_iter();
         let all = all.filter(|(name, _)| !name.starts_with(TENURE_XATTR));
         all.filter_map(|(name, v)| Some((name, v.value?))).collect()

@@ -324,7 +324,7 @@ pub fn put_note(
 }
 
 /// Reads the notes that `values` name, latest first.
-pub(crate) fn read_notes<T: DeserializeOwned>(
+pub fn read_notes<T: DeserializeOwned>(
     objs: &dyn ObjectStore,
     values: BTreeSet<RefValue>,
 ) -> RecordResult<Vec<(RefValue, T)>> {

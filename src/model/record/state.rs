@@ -107,7 +107,7 @@ impl Record {
     }
 
     /// Returns the dot of the visible location.
-    pub(crate) fn location_dot(&self) -> Option<Dot> {
+    pub fn location_dot(&self) -> Option<Dot> {
         self.visible_location().map(|l| l.stamp.dot())
     }
 
@@ -124,7 +124,7 @@ impl Record {
     }
 
     /// Returns the merged text, if it includes `version`.
-    pub(crate) fn merged_blob(&self, version: &FileVersion) -> Option<Oid> {
+    pub fn merged_blob(&self, version: &FileVersion) -> Option<Oid> {
         let text = self.derived.text.as_ref()?;
         text.versions
             .contains(&version.stamp.dot())
@@ -159,7 +159,7 @@ impl Record {
     }
 
     /// Returns whether the latest version is a directory.
-    pub(crate) fn is_dir(&self) -> bool {
+    pub fn is_dir(&self) -> bool {
         self.kind() == Some(FileKind::Dir)
     }
 
@@ -198,7 +198,7 @@ impl Record {
     }
 
     /// Returns the number of the file's names.
-    pub(crate) fn count_names(&self) -> u32 {
+    pub fn count_names(&self) -> u32 {
         self.derived
             .links
             .saturating_add(self.name_entry().is_some().into())
@@ -305,7 +305,7 @@ impl RecordState {
     }
 
     /// Streaming form of [`Self::children`].
-    pub(crate) fn visit_children(
+    pub fn visit_children(
         &self,
         src: RecordStore<'_>,
         parent: FileId,

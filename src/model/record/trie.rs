@@ -153,7 +153,7 @@ pub fn visit<T: TrieEntry>(
 }
 
 /// Calls `f` for all entries, in key order.
-pub(crate) fn visit_all<T: TrieEntry>(
+pub fn visit_all<T: TrieEntry>(
     src: RecordStore<'_>,
     root: Oid,
     f: &mut dyn FnMut(&T),

@@ -11,7 +11,7 @@ use cellfs_control::byte_stream::ByteStream;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
 use cellfs_control::{Command, WithDownload, WithProgress, command};
-use cellfs_model::merge::stores::note::StoreIdentity;
+use cellfs_programs::stores::note::StoreIdentity;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 

@@ -22,10 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use super::ledger::{AdoptedFacts, AdoptionFact};
 
-pub use cellfs_model::merge::databases::{SHARED_MEMORY, database_name, sidecar_names};
-pub use cellfs_model::merge::repository::adopted::{
-    IndexedFiles, is_operation_entry, is_state_entry,
-};
+pub use cellfs_programs::git::adopted::{IndexedFiles, is_operation_entry, is_state_entry};
+pub use cellfs_programs::sqlite::{SHARED_MEMORY, database_name, sidecar_names};
 pub use cellfs_volume::inodes::save_names::ADOPTION_PREFIX;
 
 /// Deeper directories are not entered, because each level takes descriptors and stack.

@@ -10,7 +10,7 @@ use cellfs_base::directory_trail::open_directory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::CommandResult;
-use cellfs_model::merge::repository::adopted::{AdoptedRepository, is_state_entry};
+use cellfs_programs::git::adopted::{AdoptedRepository, is_state_entry};
 use rustix::fs::FileType;
 
 use super::AdoptionService;

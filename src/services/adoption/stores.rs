@@ -1,4 +1,4 @@
-//! Finds the [stores](cellfs_model::merge::stores) that an adoption would mix. Threads: any that may block.
+//! Finds the [stores](cellfs_programs::stores) that an adoption would mix. Threads: any that may block.
 //!
 //! An adoption only adds files. The result is the original's state if the folder's store has nothing but files that the
 //! original has too, as after an adoption that was interrupted. Any other result would be a mixture.
@@ -9,12 +9,12 @@ use std::os::fd::OwnedFd;
 
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::CommandResult;
-use cellfs_model::history::snapshot::VolumeSnapshot;
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::merge::stores::contents::StoreContents;
-use cellfs_model::merge::stores::finder::{StoreFinder, StorePlace};
-use cellfs_model::merge::stores::note::StoreIdentity;
 use cellfs_model::merge::visible::EntryRole;
+use cellfs_past::snapshot::VolumeSnapshot;
+use cellfs_programs::stores::contents::StoreContents;
+use cellfs_programs::stores::finder::{StoreFinder, StorePlace};
+use cellfs_programs::stores::note::StoreIdentity;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::history_tip;
 

@@ -39,7 +39,7 @@ use cellfs_base::jobs::Jobs;
 use cellfs_base::kernel::RestartMethod;
 use cellfs_base::sync::{lock, read_lock, write_lock};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_model::history::VolumeHistory;
+use cellfs_past::VolumeHistory;
 use cellfs_volume::committing::latest_rules::adopt_latest_rules;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::rules::attribute_scan::AttributeScanner;

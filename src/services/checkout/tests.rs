@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use cellfs_base::id::NodeId;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::snapshot::{SnapshotDirId, VolumeSnapshot};
 use cellfs_model::record::model::FileKind;
+use cellfs_past::snapshot::{SnapshotDirId, VolumeSnapshot};
 use cellfs_volume::fs::by_path::{self, EditRequest, NewContent, PathChange, PathEdit};
 
 use super::*;

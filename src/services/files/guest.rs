@@ -19,7 +19,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::sync::lock;
 use cellfs_control::failure::CommandError;
-use cellfs_model::merge::databases::{database_name, sidecar_names};
+use cellfs_programs::sqlite::{database_name, sidecar_names};
 use cellfs_volume::Volume;
 use cellfs_volume::fs::by_path::{
     PathChange, PathEdit, PathError, PathReader, PathRefusal, WriteAttributes,

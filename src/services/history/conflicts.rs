@@ -7,10 +7,10 @@ use std::sync::Arc;
 use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_model::history::resolve;
-use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
-use cellfs_model::merge::databases;
 use cellfs_model::record::model::FileKind;
+use cellfs_past::resolve;
+use cellfs_past::snapshot::{SnapshotEntry, VolumeSnapshot};
+use cellfs_programs::sqlite;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::removal::unfinished::require_at_rest;
@@ -49,22 +49,22 @@ fn refuse_database_with_journal(
     let conflict: ConflictReport = convert_via_json(conflict)?;
     for version in conflict.main.iter().chain(&conflict.copies) {
         let mut names = version.path.names();
-        for name in names.pop().iter().flat_map(databases::sidecar_names) {
+        for name in names.pop().iter().flat_map(sqlite::sidecar_names) {
             let path = VolumePath::from_names(&names).join(&name);
             let sidecar = snapshot
                 .find(&path)?
-                .filter(|entry| !entry.name.as_bytes().ends_with(databases::SHARED_MEMORY));
+                .filter(|entry| !entry.name.as_bytes().ends_with(sqlite::SHARED_MEMORY));
             let has_ended = |sidecar: &SnapshotEntry| {
                 let start = if sidecar.kind == FileKind::Large {
                     let large = volume.large_files();
                     large
-                        .read_large(&sidecar.blob, 0, databases::JOURNAL_HEADER_BYTES)
+                        .read_large(&sidecar.blob, 0, sqlite::JOURNAL_HEADER_BYTES)
                         .ok()
                         .map(Arc::new)
                 } else {
                     snapshot.bytes(&sidecar.blob).ok()
                 };
-                start.is_some_and(|bytes| databases::has_journal_ended(&bytes))
+                start.is_some_and(|bytes| sqlite::has_journal_ended(&bytes))
             };
             if sidecar.is_some_and(|sidecar| {
                 !has_ended(&sidecar) && snapshot.size(&sidecar).is_ok_and(|size| size > 0)

@@ -10,9 +10,9 @@ use std::path::Path;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_model::history::HistoryError;
-use cellfs_model::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use cellfs_model::record::model::FileKind;
+use cellfs_past::HistoryError;
+use cellfs_past::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use cellfs_volume::fs::history_tip;
 
 use super::HistoryService;

@@ -4,7 +4,7 @@
 
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::CommandResult;
-use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
+use cellfs_past::snapshot::{SnapshotEntry, VolumeSnapshot};
 use cellfs_volume::{CloneFilter, Volume};
 
 /// One directory as clones saw it in the past, and as they see it now.

@@ -18,7 +18,7 @@ use cellfs_base::jobs;
 use cellfs_base::path::VolumePath;
 use cellfs_base::{calendar, clock};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_model::history::HistoryError;
+use cellfs_past::HistoryError;
 use cellfs_volume::Volume;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::removal::{PurgePlan, PurgeSelection};

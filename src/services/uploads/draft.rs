@@ -16,7 +16,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::sys::start_writeback;
 use cellfs_base::{clock, durable, format};
-use cellfs_model::history::upload_marks::UploadMark;
+use cellfs_past::upload_marks::UploadMark;
 use cellfs_storage::chunk::cut::GrowingFileChunker;
 use cellfs_volume::Volume;
 use serde::{Deserialize, Serialize};

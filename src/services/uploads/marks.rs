@@ -10,7 +10,7 @@ use std::sync::Arc;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
-use cellfs_model::history::upload_marks::{UPLOAD_MARK_XATTR, UploadMark};
+use cellfs_past::upload_marks::{UPLOAD_MARK_XATTR, UploadMark};
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathStatus, WriteAttributes};
 
 use super::draft::FailedUploadRecord;

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::tasks;
-use cellfs_model::history::upload_marks::UPLOAD_MARK_XATTR;
+use cellfs_past::upload_marks::UPLOAD_MARK_XATTR;
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, PathStatus, WriteAttributes};
 
 use super::draft::{DraftFile, DraftKind};

@@ -17,15 +17,15 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::{Dot, Stamp};
-use cellfs_model::merge::idle;
 use cellfs_model::merge::intent::{self, IntentContext};
-use cellfs_model::merge::repository::is_refresh_of_index;
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::partial_versions::mark_continued_writes;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordStore, conflict};
+use cellfs_programs::git::is_refresh_of_index;
+use cellfs_programs::idle;
 use cellfs_storage::chunk::ChunkedFile;
 use cellfs_storage::git::objects::ObjectStore;
 

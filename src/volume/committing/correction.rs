@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cellfs_base::id::Oid;
-use cellfs_model::merge::repository;
+use cellfs_programs::git;
 use cellfs_storage::git::objects::LayeredStore;
 
 use super::commit::CommitBatch;
@@ -72,11 +72,8 @@ impl UncorrectedMerge {
             let objects = self.view.stage.clone();
             let both = LayeredStore::new(objects, view.stage.clone());
             let states = [&self.view.state, &view.state];
-            if repository::differ_in_git_directory(
-                volume.store.source_of(&both),
-                &*volume.large,
-                states,
-            )? {
+            if git::differ_in_git_directory(volume.store.source_of(&both), &*volume.large, states)?
+            {
                 meeting = None;
                 let warning = "git has changed a repository before the node could finish merging it; check \
                                the repositories in the folder with: git fsck";

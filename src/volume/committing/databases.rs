@@ -6,7 +6,7 @@
 //! - Commits take all files together and between two transactions. A new transaction waits meanwhile.
 //!   A transaction that outlasts `TRANSACTION_PATIENCE` is taken unfinished, together with its journal, unless
 //!   `unfinished.rs` finds that other nodes could not take it back.
-//! - Each such commit gives all files a new version. [`cellfs_model::merge::databases`] pairs the files by version.
+//! - Each such commit gives all files a new version. [`cellfs_programs::sqlite`] pairs the files by version.
 //! - The commit is marked as idle if the programs have only read; `activity.rs` decides that.
 //!
 //! Ordered directories need no such handling. Threads: any, under the lock of the inode table.
@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::merge::databases::copies::DatabaseCopies;
-use cellfs_model::merge::databases::{SHARED_MEMORY, database_name, sidecar_names};
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::{self, VisibleEntry};
+use cellfs_programs::sqlite::copies::DatabaseCopies;
+use cellfs_programs::sqlite::{SHARED_MEMORY, database_name, sidecar_names};
 
 use super::plan::{CommitFacts, CommitPlan, StayReason};
 use crate::history::paths::path_in_state;

@@ -1,4 +1,4 @@
-//! Keeps the [files that belong together](cellfs_model::merge::groups) in a state that their program could have made.
+//! Keeps the [files that belong together](cellfs_programs::groups) in a state that their program could have made.
 //!
 //! Every kind of group takes the same three steps, and supplies only its own rules for each:
 //!
@@ -12,11 +12,11 @@
 use std::collections::BTreeSet;
 
 use cellfs_base::id::FileId;
-use cellfs_model::merge::databases::PairingPlan;
-use cellfs_model::merge::idle::YieldChanges;
-use cellfs_model::merge::repository::REPAIR_MESSAGE;
 use cellfs_model::merge::visible::UnifiedDirCache;
 use cellfs_model::record::change::RecordChange;
+use cellfs_programs::git::REPAIR_MESSAGE;
+use cellfs_programs::idle::YieldChanges;
+use cellfs_programs::sqlite::PairingPlan;
 
 use super::repositories::MeetingSides;
 use crate::history::lease_scope::LeaseResolver;

@@ -1,4 +1,4 @@
-//! Supplies the states for the plans of [`cellfs_model::merge::repository`], and admits heads in the
+//! Supplies the states for the plans of [`cellfs_programs::git`], and admits heads in the
 //! order that those plans need.
 //!
 //! Invariant: a merge that changes a git directory adds one head, and happens between two git
@@ -11,11 +11,11 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::{Hlc, Stamp};
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::join::MergeHead;
-use cellfs_model::merge::repository::adopted::AdoptedRepository;
-use cellfs_model::merge::repository::{self, JoinedStates, RepositoryPlanner};
 use cellfs_model::record::change::{self, PENDING_DOT, RecordChange};
 use cellfs_model::record::commit;
 use cellfs_model::record::state::RecordState;
+use cellfs_programs::git::adopted::AdoptedRepository;
+use cellfs_programs::git::{self, JoinedStates, RepositoryPlanner};
 use cellfs_storage::git::objects::{LayeredStore, MemoryStore, ObjectKind, ObjectStore};
 
 use super::worker::VolumeWorker;
@@ -80,11 +80,7 @@ impl VolumeWorker<'_> {
         for head in &heads {
             let states = [&view.state, &head.state];
             changes_git = changes_git
-                || repository::differ_in_git_directory(
-                    volume.source(&view),
-                    &*volume.large,
-                    states,
-                )?;
+                || git::differ_in_git_directory(volume.source(&view), &*volume.large, states)?;
         }
         if !changes_git {
             return self.merge_heads(ids);

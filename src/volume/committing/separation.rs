@@ -1,6 +1,6 @@
 //! Commits the plans that correct a merge: finds the files to examine, and supplies the files' history and content.
 //!
-//! The plans run in order, and share one commit: [`cellfs_model::merge::separate`], [`cellfs_model::merge::idle`],
+//! The plans run in order, and share one commit: [`cellfs_model::merge::separate`], [`cellfs_programs::idle`],
 //! and those of the [files that belong together](super::groups).
 //!
 //! Invariant: after a merge, the correction is committed before the inode table moves, so this
@@ -12,8 +12,6 @@ use std::sync::Arc;
 use cellfs_base::clock;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::{Dot, Hlc, Stamp};
-use cellfs_model::merge::databases;
-use cellfs_model::merge::idle::{self, YieldChanges, YieldPlan};
 use cellfs_model::merge::intent::{IntentContext, TypedBlob};
 use cellfs_model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
 use cellfs_model::merge::similarity::{self, WriteMethod};
@@ -23,6 +21,8 @@ use cellfs_model::record::change::{PENDING_DOT, RecordChange};
 use cellfs_model::record::commit::{self, RecordCommit, has_seen};
 use cellfs_model::record::model::Record;
 use cellfs_model::record::model::{FileKind, FileLocation, FileVersion};
+use cellfs_programs::idle::{self, YieldChanges, YieldPlan};
+use cellfs_programs::sqlite;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::commit::{CommitBatch, WriteBase};
@@ -165,7 +165,7 @@ impl Volume {
         for written in &batch.written {
             found.contested.insert(written.id);
             if let Some(place) = view.state.name_entry(self.source(view), written.id)? {
-                let name = databases::database_name(&place.name).unwrap_or(place.name);
+                let name = sqlite::database_name(&place.name).unwrap_or(place.name);
                 found.databases.insert((place.parent, name));
             }
             if let WriteBase::Shown(opened) = &written.base {
@@ -316,7 +316,7 @@ fn is_saved_by_creation(record: &Record) -> bool {
 /// Returns the directory and the name of the database that a sidecar stands beside.
 fn database_of(record: &Record) -> Option<ParentAndName> {
     let place = record.visible_location()?;
-    Some((place.parent, databases::database_name(&place.name)?))
+    Some((place.parent, sqlite::database_name(&place.name)?))
 }
 
 /// Reads history and content for one plan. All lookups share a single walk back from the heads.

@@ -1,4 +1,4 @@
-//! Watches over the [stores](cellfs_model::merge::stores) that a program of this node is using when a merge changes them.
+//! Watches over the [stores](cellfs_programs::stores) that a program of this node is using when a merge changes them.
 //!
 //! Such a program goes on from the state that it has read, but its later commits follow the merge, so the history
 //! would show no concurrent change. The node therefore commits the program's writes before the merge, and tells the
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::merge::stores::find_changed_in_use;
-use cellfs_model::merge::stores::finder::{StoreFinder, StorePlace};
-use cellfs_model::merge::stores::formats::MemberPart;
 use cellfs_model::record::state::RecordState;
+use cellfs_programs::stores::find_changed_in_use;
+use cellfs_programs::stores::finder::{StoreFinder, StorePlace};
+use cellfs_programs::stores::formats::MemberPart;
 use cellfs_storage::git::objects::{LayeredStore, ObjectStore};
 
 use super::demand::DemandScope;

@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 
 use cellfs_base::id::Oid;
-use cellfs_model::history::ExportedFiles;
 use cellfs_model::record::RecordResult;
+use cellfs_past::ExportedFiles;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 
 use super::former_rules::DirectoryWithRules;

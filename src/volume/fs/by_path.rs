@@ -25,8 +25,8 @@ pub use self::past::names_past;
 pub use self::read::{PathReader, PathStatus, PathVisibility};
 use cellfs_base::name::SNAPSHOT_DIR_NAME;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::HistoryError;
 use cellfs_model::record::RecordError;
+use cellfs_past::HistoryError;
 
 use crate::error::VolumeError;
 

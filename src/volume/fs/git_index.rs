@@ -5,9 +5,9 @@
 use std::os::unix::fs::MetadataExt;
 
 use cellfs_base::clock;
-use cellfs_model::merge::repository::index_stat::{INDEX_NAME, IndexBytes};
 use cellfs_model::merge::visible::EntryRole;
 use cellfs_model::record::change::MetadataUpdate;
+use cellfs_programs::git::index_stat::{INDEX_NAME, IndexBytes};
 
 use super::local_files::to_time_ns;
 use super::patches::{replace_content, set_fields};

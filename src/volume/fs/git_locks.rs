@@ -6,9 +6,9 @@
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::merge::repository::layout::{has_locks_below, is_lock_name};
 use cellfs_model::record::change::PENDING_DOT;
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::git::layout::{has_locks_below, is_lock_name};
 
 use super::{FolderName, FsResult, VolumeFs};
 use crate::committing::demand::DemandScope;

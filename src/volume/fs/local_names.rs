@@ -14,9 +14,9 @@ use std::os::unix::fs::DirEntryExt;
 use std::time::Instant;
 
 use cellfs_base::name::EntryName;
-use cellfs_model::merge::databases;
-use cellfs_model::merge::stores::formats::{LogOwner, is_log_directory, owner_of_log};
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::sqlite;
+use cellfs_programs::stores::formats::{LogOwner, is_log_directory, owner_of_log};
 use rustix::fs::RenameFlags;
 
 use super::create::NewFolderEntry;
@@ -205,7 +205,7 @@ impl VolumeFs {
     /// Returns whether a new file would be the journal or log of a replicated database. Other nodes
     /// need that file, whatever the patterns say.
     fn is_log_of_shared_database(&self, at: FolderName<'_>) -> FsResult<bool> {
-        let Some(name) = databases::database_name(at.name) else {
+        let Some(name) = sqlite::database_name(at.name) else {
             return Ok(false);
         };
         let database = FolderName::new(at.dir, &name);
@@ -278,7 +278,7 @@ impl VolumeFs {
             return Ok(None);
         }
 
-        let database = databases::database_name(at.name);
+        let database = sqlite::database_name(at.name);
         let originals = companion_originals(at.name.as_bytes());
         let originals = originals.chain(database.as_ref().map(EntryName::as_bytes));
         let name = match self.ignored_name(at, EntryClass::from_is_dir(is_dir))? {

@@ -10,7 +10,7 @@ use cellfs_base::id::LeaseId;
 use cellfs_base::name::EntryName;
 use cellfs_model::lease::LeaseRefusal;
 use cellfs_model::lease::tenure::LeasePurpose;
-use cellfs_model::merge::databases::SHARED_MEMORY;
+use cellfs_programs::sqlite::SHARED_MEMORY;
 
 use super::{FolderName, FsResult, VolumeFs};
 use crate::error::VolumeError;

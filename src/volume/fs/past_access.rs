@@ -11,10 +11,10 @@ use std::sync::Arc;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::conflicts::PathConflict;
-use cellfs_model::history::snapshot::SnapshotEntry;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::model::FileKind;
+use cellfs_past::conflicts::PathConflict;
+use cellfs_past::snapshot::SnapshotEntry;
 
 use super::acl::{self, PosixAcl};
 use super::{CallerCredentials, FsResult, VolumeFs};

@@ -19,9 +19,9 @@ use cellfs_base::id::Oid;
 use cellfs_base::name::{EntryName, SNAPSHOT_DIR_NAME};
 use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
-use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
-use cellfs_model::history::{HistoryError, HistoryTip, VolumeHistory};
 use cellfs_model::record::model::{FileKind, XattrName};
+use cellfs_past::snapshot::{SnapshotEntry, VolumeSnapshot};
+use cellfs_past::{HistoryError, HistoryTip, VolumeHistory};
 use lru::LruCache;
 
 use super::dir::ReaddirEntry;

@@ -1,4 +1,4 @@
-//! Keeps the note of the [unsettled stores](cellfs_model::merge::stores) up to date, as a part of other commits.
+//! Keeps the note of the [unsettled stores](cellfs_programs::stores) up to date, as a part of other commits.
 //!
 //! Invariant: a commit on several heads notes the stores that the heads have mixed, so no meeting is forgotten.
 //! Threads: any.
@@ -6,12 +6,12 @@
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::Dot;
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::merge::stores::formats::MemberPart;
-use cellfs_model::merge::stores::note::{StoreIdentity, UnsettledStore, has_noted, note_stores};
-use cellfs_model::merge::stores::{StoreMeeting, find_changed};
 use cellfs_model::record::draft::DotResolver;
 use cellfs_model::record::ref_markers::UNSETTLED_STORES;
 use cellfs_model::record::{RecordStore, commit};
+use cellfs_programs::stores::formats::MemberPart;
+use cellfs_programs::stores::note::{StoreIdentity, UnsettledStore, has_noted, note_stores};
+use cellfs_programs::stores::{StoreMeeting, find_changed};
 use cellfs_storage::git::objects::MemoryStore;
 
 use super::ancestry::HeadAncestry;

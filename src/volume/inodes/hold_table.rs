@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
-use cellfs_model::merge::groups::FileGroup;
 use cellfs_model::record::model::{FileVersion, LwwRegister, Record, TypedBlob};
+use cellfs_programs::groups::FileGroup;
 use serde::{Deserialize, Serialize};
 
 use super::inode_table::InodeTable;

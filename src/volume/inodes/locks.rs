@@ -8,9 +8,9 @@ use std::collections::{BTreeSet, HashMap};
 
 use cellfs_base::id::FileId;
 use cellfs_base::id::LeaseId;
-use cellfs_model::merge::databases::SHARED_MEMORY;
 use cellfs_model::merge::visible::EntryRole;
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::sqlite::SHARED_MEMORY;
 
 use super::inode::{InodeNumber, VolumeInode};
 use super::inode_table::InodeTable;

@@ -1,4 +1,4 @@
-//! Keeps programs from opening the data of an [unsettled store](cellfs_model::merge::stores), which mixes the files of
+//! Keeps programs from opening the data of an [unsettled store](cellfs_programs::stores), which mixes the files of
 //! several machines.
 //!
 //! The worker lists the stores of a view before the folders show that view, so an open usually only compares the heads.
@@ -12,10 +12,10 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::merge::stores::contents::StoreContents;
-use cellfs_model::merge::stores::finder::StorePlace;
-use cellfs_model::merge::stores::formats::{MemberPart, StoreFormat};
 use cellfs_model::merge::visible::EntryRole;
+use cellfs_programs::stores::contents::StoreContents;
+use cellfs_programs::stores::finder::StorePlace;
+use cellfs_programs::stores::formats::{MemberPart, StoreFormat};
 
 use super::inode::InodeNumber;
 use super::inode_table::InodeTable;

@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 
-use cellfs_model::merge::stores::formats::MemberPart;
+use cellfs_programs::stores::formats::MemberPart;
 
 use super::inode::InodeNumber;
 use super::inode_table::InodeTable;

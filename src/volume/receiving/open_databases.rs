@@ -12,10 +12,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cellfs_base::name::EntryName;
-use cellfs_model::merge::databases::{DATABASE_MAGIC, SHARED_MEMORY, database_name, sidecar_names};
 use cellfs_model::merge::diff::ChangedName;
 use cellfs_model::merge::visible::{self, EntryRole, VisibleEntry};
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::sqlite::{DATABASE_MAGIC, SHARED_MEMORY, database_name, sidecar_names};
 
 use crate::error::VolumeError;
 use crate::history::view::View;

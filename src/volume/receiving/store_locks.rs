@@ -1,4 +1,4 @@
-//! Keeps the lock files and the shared memory of a [store](cellfs_model::merge::stores) while a program uses them.
+//! Keeps the lock files and the shared memory of a [store](cellfs_programs::stores) while a program uses them.
 //!
 //! The programs of one machine coordinate through such a file, so all must open the same inode. Another node's version
 //! says nothing about them, and even a reader writes one. That version therefore waits until the last writer has closed the file.
@@ -9,9 +9,9 @@
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::merge::stores::finder::{StoreFinder, StorePlace};
-use cellfs_model::merge::stores::formats::MemberPart;
 use cellfs_model::merge::visible::{self, VisibleEntry};
+use cellfs_programs::stores::finder::{StoreFinder, StorePlace};
+use cellfs_programs::stores::formats::MemberPart;
 
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use cellfs_base::id::FileId;
+use cellfs_base::path::{join_paths, split_last_name};
 
 use super::InheritedOwner;
 use crate::merge::intent;
-use crate::merge::repository::directory::{join_paths, split_last_name};
 use crate::merge::visible::VisibleEntry;
 use crate::record::change::RecordChange;
 

@@ -14,13 +14,13 @@ use std::collections::BTreeSet;
 
 use cellfs_base::id::{FileId, Oid};
 
-use super::world::MergeTestWorld;
 use crate::merge::join::join;
 use crate::merge::project::project;
 use crate::merge::visible::{EntryRole, VisibleEntry, lookup};
 use crate::record::git_tree;
 use crate::record::model::FileKind;
 use crate::record::state::RecordState;
+use crate::test_kit::MergeTestWorld;
 
 /// Starts a history with a single commit.
 fn start(acts: &[&str]) -> (MergeTestWorld, usize) {

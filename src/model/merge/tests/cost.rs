@@ -6,7 +6,6 @@ use cellfs_base::id::{BranchId, FileId, Oid};
 use cellfs_base::stamp::{Dot, Hlc, Stamp};
 use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 
-use super::world::name;
 use crate::merge::diff::diff;
 use crate::merge::join::{MergeHead, join};
 use crate::merge::project::project;
@@ -17,6 +16,7 @@ use crate::record::draft::DotResolver;
 use crate::record::model::FileKind;
 use crate::record::state::RecordState;
 use crate::record::{RecordResult, RecordStore};
+use crate::test_kit::name;
 
 /// Resolves no dots, which is enough for the first state of a volume.
 struct EmptyDotResolver;

@@ -8,7 +8,6 @@ use cellfs_base::stamp::{Hlc, Stamp};
 
 use super::history::{HistoryFlavour, RandomHistory, TextListing, disk_of};
 use super::laws::for_all;
-use super::world::MergeTestWorld;
 use crate::merge::diff::diff;
 use crate::merge::directory_renames::{find_directory_renames, move_subtrees, sort_renames};
 use crate::merge::git_import::{PushedCommit, import_commit};
@@ -19,6 +18,7 @@ use crate::record::change::apply;
 use crate::record::git_tree;
 use crate::record::model::FileKind;
 use crate::record::state::RecordState;
+use crate::test_kit::MergeTestWorld;
 
 /// Samples states of a history, including merges of several heads.
 fn states(h: &mut RandomHistory, sets: &[Vec<usize>]) -> Vec<RecordState> {

@@ -1,6 +1,6 @@
 //! Merge examples with several nodes and steps. See `cases` for two-node examples.
 
-use super::world::{MergeTestWorld, copies};
+use crate::test_kit::{MergeTestWorld, copies};
 
 /// Returns the content at `path` and the contents of the conflict copies.
 fn at(w: &MergeTestWorld, commits: &[usize], path: &str) -> (Option<String>, Vec<String>) {

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use cellfs_base::format::MergeRules;
 use testkit::SeededRng;
 
-use super::world::{MergeTestWorld, name};
 use crate::merge::intent::is_plain_file;
 use crate::merge::visible::{EntryRole, VisibleEntry};
 use crate::record::change::RecordChange;
 use crate::record::conflict;
 use crate::record::model::FileKind;
 use crate::record::state::RecordState;
+use crate::test_kit::{MergeTestWorld, name};
 
 /// Returns one of the choices. Draws a number even if there is none, as the regression seeds expect.
 fn pick<T: Clone>(rng: &mut SeededRng, choices: &[T]) -> Option<T> {

@@ -7,7 +7,6 @@ use cellfs_base::format::MergeRules;
 use cellfs_base::id::{FileId, Oid};
 
 use super::history::{HistoryFlavour, RandomHistory, TextListing, WEIGHTS, disk_of};
-use super::world::{MergeTestWorld, name};
 use crate::merge::join::join;
 use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry, list, lookup};
 use crate::record::conflict;
@@ -17,6 +16,7 @@ use crate::record::state::{
 };
 use crate::record::trie;
 use crate::record::trie::TrieEdit;
+use crate::test_kit::{MergeTestWorld, name};
 
 /// Returns the number of histories. The everyday suite takes half of those of a full run.
 fn histories(full: u64) -> u64 {

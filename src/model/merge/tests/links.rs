@@ -2,8 +2,8 @@
 
 use cellfs_base::id::FileId;
 
-use super::world::MergeTestWorld;
 use crate::merge::visible::VisibleEntry;
+use crate::test_kit::MergeTestWorld;
 
 /// Returns the paths with the content `text`.
 fn paths(w: &MergeTestWorld, commits: &[usize], text: &str) -> Vec<String> {

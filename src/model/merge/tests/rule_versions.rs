@@ -2,10 +2,10 @@
 
 use cellfs_base::format::MergeRules;
 
-use super::world::MergeTestWorld;
 use crate::merge::intent;
 use crate::record::change::{MetadataUpdate, RecordChange};
 use crate::record::model::FileKind;
+use crate::test_kit::MergeTestWorld;
 
 const SECOND: i64 = 1_000_000_000;
 

@@ -1,8 +1,8 @@
 //! Examples for temporary files in deleted directories (merge rule 6).
 
-use super::world::MergeTestWorld;
 use crate::merge::intent;
 use crate::record::model::FileKind;
+use crate::test_kit::MergeTestWorld;
 
 const SWAP: &str = "/d/e/.f.swp";
 

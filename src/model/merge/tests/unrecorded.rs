@@ -2,8 +2,8 @@
 
 use cellfs_base::id::Oid;
 
-use super::world::MergeTestWorld;
 use crate::record::commit::{UnrecordedCommit, join_unrecorded};
+use crate::test_kit::MergeTestWorld;
 
 /// Builds a commit writing `/p=v1`, and a commit writing `/p=v1 and more` that knows the first
 /// commit by content only.

@@ -3,8 +3,8 @@
 use cellfs_base::id::FileId;
 use cellfs_base::path::VolumePath;
 
-use super::world::{MergeTestWorld, name};
 use crate::merge::intent::IntentContext;
+use crate::test_kit::{MergeTestWorld, name};
 
 #[test]
 fn a_walk_unites_directories_and_stays_out_of_refused_ones() {

@@ -5,8 +5,8 @@
 use cellfs_base::name::EntryName;
 use cellfs_base::path::{VolumePath, quote_for_shell};
 use cellfs_control::failure::CommandResult;
-use cellfs_model::history::HistoryResult;
-use cellfs_model::history::snapshot::{SnapshotDirId, VolumeSnapshot};
+use cellfs_past::HistoryResult;
+use cellfs_past::snapshot::{SnapshotDirId, VolumeSnapshot};
 use cellfs_volume::LocalEntry;
 use cellfs_volume::Volume;
 use cellfs_volume::fs::history_tip;

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::repositories::RepositoryCommands;
-pub use cellfs_model::history::stores::StoreDetails;
+use cellfs_past::repositories::RepositoryCommands;
+pub use cellfs_past::stores::StoreDetails;
 use serde::{Deserialize, Serialize};
 
 /// A mounted folder.

@@ -14,7 +14,7 @@ use cellfs_base::config::KeepPolicy;
 use cellfs_base::durable;
 use cellfs_base::io_error::if_present;
 use cellfs_base::path::VolumePath;
-pub use cellfs_model::history::syncthing::SYNCTHING_MARKER;
+pub use cellfs_past::syncthing::SYNCTHING_MARKER;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::{LocalEntry, Volume};
 

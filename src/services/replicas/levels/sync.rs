@@ -10,7 +10,7 @@ use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::ProgressSender;
-use cellfs_model::history::HistoryError;
+use cellfs_past::HistoryError;
 use cellfs_volume::Volume;
 use cellfs_volume::committing::mapped_stores::report_lost_stores;
 use cellfs_volume::fs::history_tip;

@@ -8,7 +8,7 @@
 //! table.
 
 use cellfs_base::name::EntryName;
-use cellfs_model::merge::databases::{SHARED_MEMORY, database_name};
+use cellfs_programs::sqlite::{SHARED_MEMORY, database_name};
 
 use super::logs::DatabaseLog;
 use crate::inodes::database_table::{CounterMask, DatabaseActivity, OpenDatabase};

@@ -3,7 +3,7 @@
 //! Only content that a program has written on this node is read, so nothing here waits for the store or for other nodes.
 //! Threads: any, under the lock of the inode table.
 
-use cellfs_model::merge::databases::{
+use cellfs_programs::sqlite::{
     JOURNAL, JOURNAL_HEADER_BYTES, JOURNAL_MAGIC, SHARED_MEMORY, has_journal_ended,
 };
 

@@ -13,12 +13,12 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
 use cellfs_model::lease::OrderedDirectory;
-use cellfs_model::merge::databases::database_name;
 use cellfs_model::merge::forms::differ_only_in_form;
-use cellfs_model::merge::stores::finder::StoreFinder;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{DerivedParts, FileKind, FileVersion, LwwRegister, Record};
 use cellfs_model::record::partial_versions::PartialVersions;
+use cellfs_programs::sqlite::database_name;
+use cellfs_programs::stores::finder::StoreFinder;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::FolderHolds;

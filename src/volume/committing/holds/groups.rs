@@ -11,10 +11,10 @@ use std::sync::Arc;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_model::lease::OrderedDirectory;
-use cellfs_model::merge::groups::{FileGroup, GroupFinder, GroupMembership};
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::conflict;
 use cellfs_model::record::model::{FileKind, FileMetadata, NO_BLOB, Record};
+use cellfs_programs::groups::{FileGroup, GroupFinder, GroupMembership};
 
 use super::FolderHolds;
 use super::is_complete;

@@ -10,7 +10,6 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
 use cellfs_model::lease::OrderedDirectory;
-use cellfs_model::merge::databases::database_name;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::change::{self, RecordChange};
 use cellfs_model::record::commit::has_seen;
@@ -18,6 +17,7 @@ use cellfs_model::record::model::{FileKind, FileVersion, Record};
 use cellfs_model::record::partial_versions::PartialVersions;
 use cellfs_model::record::removal::{CutPoint, HistoryRemovals};
 use cellfs_model::record::substitute::substitute_records;
+use cellfs_programs::sqlite::database_name;
 use cellfs_storage::git::objects::{LayeredStore, MemoryStore};
 
 use super::FolderHolds;

@@ -16,9 +16,9 @@ use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Stamp;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::sync::lock;
-use cellfs_model::merge::groups::FileGroup;
 use cellfs_model::record::ancestry::Ancestry;
 use cellfs_model::record::model::{FileKind, Record, oid_bytes};
+use cellfs_programs::groups::FileGroup;
 use serde::{Deserialize, Serialize};
 
 use super::fallbacks;

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, HashMap};
 use cellfs_base::copy_number::{COPIES_XATTR, CopyNumber};
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::{ConditionVerdict, RequestConditions};
-use cellfs_model::history::HistoryResult;
-use cellfs_model::history::snapshot::SnapshotEntry;
 use cellfs_model::record::change::MetadataUpdate;
 use cellfs_model::record::model::XattrName;
+use cellfs_past::HistoryResult;
+use cellfs_past::snapshot::SnapshotEntry;
 use serde::{Deserialize, Serialize};
 
 use super::{PathRefusal, PathResult};

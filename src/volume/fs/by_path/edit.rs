@@ -16,14 +16,13 @@ use cellfs_base::limit::SYMLINK_BYTES_MAX;
 use cellfs_base::memory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-
-use cellfs_model::history::version::parse_tag;
 use cellfs_model::merge::intent;
 use cellfs_model::merge::intent::{EntryTarget, IntentContext, TypedBlob};
 use cellfs_model::merge::visible;
 use cellfs_model::merge::visible::VisibleEntry;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{FileKind, XattrName};
+use cellfs_past::version::parse_tag;
 use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 
 use super::change::{PathChange, PathEdit, WriteAttributes, check_independent, list_copy_sources};

@@ -12,7 +12,7 @@ use cellfs_base::interrupt;
 use cellfs_base::listing::{ListingPage, ListingQuery, PageEntry};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::snapshot::SnapshotDirId;
+use cellfs_past::snapshot::SnapshotDirId;
 
 use super::read::PathReader;
 use super::{PathResult, is_reserved};

@@ -4,8 +4,8 @@
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::snapshot::{SnapshotDirId, SnapshotEntry};
 use cellfs_model::merge::trash::{INFO_SUFFIX, is_trash};
+use cellfs_past::snapshot::{SnapshotDirId, SnapshotEntry};
 
 use super::PathResult;
 use super::read::PathReader;

@@ -3,12 +3,12 @@
 use cellfs_base::access::LinkTarget;
 use cellfs_base::listing::EntryDescription;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::conflicts::kind_name;
-use cellfs_model::history::snapshot::{SnapshotEntry, VolumeSnapshot};
-use cellfs_model::history::{HistoryError, VolumeHistory};
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::link_target;
 use cellfs_model::record::model::XattrName;
+use cellfs_past::conflicts::kind_name;
+use cellfs_past::snapshot::{SnapshotEntry, VolumeSnapshot};
+use cellfs_past::{HistoryError, VolumeHistory};
 use serde::{Deserialize, Serialize};
 
 use super::change::{PathChange, USER_XATTRS};

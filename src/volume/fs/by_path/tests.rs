@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cellfs_base::id::NodeId;
 use cellfs_base::precondition::RequestConditions;
-use cellfs_model::history::VolumeHistory;
+use cellfs_past::VolumeHistory;
 use tempfile::TempDir;
 
 use super::*;
@@ -171,7 +171,7 @@ fn a_batch_is_one_commit_and_its_changes_share_new_directories() {
     let expected = ["a=4", "new/deep/b=2", "new/deep/e=5", "new/old-a=1"];
     assert_eq!(volume.files(), expected);
     let deep = volume.reader().require(&path("new/deep")).unwrap().dir;
-    use cellfs_model::history::snapshot::SnapshotDirId;
+    use cellfs_past::snapshot::SnapshotDirId;
     assert!(matches!(deep, Some(SnapshotDirId::Ids(ids)) if ids.len() == 1));
 }
 

@@ -5,8 +5,8 @@ use std::collections::{BTreeSet, HashSet};
 use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::path::VolumePath;
 use cellfs_base::thresholds::Thresholds;
-use cellfs_model::history::VolumeHistory;
-use cellfs_model::history::deleted::DeletionQuery;
+use cellfs_past::VolumeHistory;
+use cellfs_past::deleted::DeletionQuery;
 
 use super::large::{TEST_THRESHOLD, put_bytes};
 use super::saves::rename;

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use cellfs_model::history::resolve::ConflictChoice;
+use cellfs_past::resolve::ConflictChoice;
 use testkit::noise;
 
 use super::large::{

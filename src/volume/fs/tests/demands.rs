@@ -26,7 +26,7 @@ fn rename(folder: &VolumeFs, from: &str, to: &str) {
 
 fn is_committed(volume: &Volume, at: &str) -> bool {
     let view = volume.view();
-    let history = cellfs_model::history::VolumeHistory::new(volume.repo().clone());
+    let history = cellfs_past::VolumeHistory::new(volume.repo().clone());
     let snapshot = history.current_snapshot(&crate::fs::history_tip(&view));
     snapshot.find(&path(at)).unwrap().is_some()
 }

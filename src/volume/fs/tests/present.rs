@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
-use cellfs_model::history::VolumeHistory;
+use cellfs_past::VolumeHistory;
 use testkit::noise;
 
 use super::large::{LEN, TEST_THRESHOLD, put_bytes, soon};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::VolumeHistory;
-use cellfs_model::history::deleted::DeletionQuery;
+use cellfs_past::VolumeHistory;
+use cellfs_past::deleted::DeletionQuery;
 use testkit::{SeededRng, read_seed, sized};
 
 use super::snapshots::restore;

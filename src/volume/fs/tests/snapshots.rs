@@ -2,9 +2,9 @@
 
 use cellfs_base::clock;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::resolve::ConflictChoice;
-use cellfs_model::history::{HistoryError, VolumeHistory};
 use cellfs_model::record::change::RecordChange;
+use cellfs_past::resolve::ConflictChoice;
+use cellfs_past::{HistoryError, VolumeHistory};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use testkit::SeededRng;
 
@@ -24,13 +24,13 @@ fn commit_changes(
     v: &Volume,
     make: impl FnOnce(
         &VolumeHistory,
-        &cellfs_model::history::HistoryTip,
+        &cellfs_past::HistoryTip,
         &mut dyn FnMut() -> cellfs_base::id::FileId,
-        &mut dyn FnMut(&Oid, Arc<Vec<u8>>) -> cellfs_model::history::HistoryResult<()>,
-    ) -> cellfs_model::history::HistoryResult<Vec<RecordChange>>
+        &mut dyn FnMut(&Oid, Arc<Vec<u8>>) -> cellfs_past::HistoryResult<()>,
+    ) -> cellfs_past::HistoryResult<Vec<RecordChange>>
     + Send
     + 'static,
-) -> cellfs_model::history::HistoryResult<Option<Oid>> {
+) -> cellfs_past::HistoryResult<Option<Oid>> {
     let h = history(v);
     let made = v.apply_changes(move |view, stage, mint| {
         let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
@@ -47,16 +47,12 @@ fn commit_changes(
     made.unwrap().map(|(_, commit)| commit)
 }
 
-pub(super) fn restore(
-    v: &Volume,
-    p: &str,
-    at: &str,
-) -> cellfs_model::history::HistoryResult<Option<Oid>> {
+pub(super) fn restore(v: &Volume, p: &str, at: &str) -> cellfs_past::HistoryResult<Option<Oid>> {
     let p = path(p);
     let at = at.to_owned();
     let past = history(v).snapshot_at(&history_tip(&v.view()), &at)?;
     commit_changes(v, move |h, now, mint, keep| {
-        let source = cellfs_model::history::restore::RestoreSource {
+        let source = cellfs_past::restore::RestoreSource {
             snapshot: &past,
             spec: &at,
             follows_file: false,
@@ -72,7 +68,7 @@ pub(super) fn resolve(
     v: &Volume,
     p: &str,
     take: ConflictChoice,
-) -> cellfs_model::history::HistoryResult<Option<Oid>> {
+) -> cellfs_past::HistoryResult<Option<Oid>> {
     let p = path(p);
     commit_changes(v, move |h, now, _, keep| h.resolve(now, &p, &take, keep))
 }

@@ -3,15 +3,15 @@
 mod random;
 
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::VolumeHistory;
-use cellfs_model::history::conflicts::PathConflict;
-use cellfs_model::history::stores::StoreChoice;
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::merge::stores::finder::StoreFinder;
-use cellfs_model::merge::stores::note::StoreIdentity;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::change::RecordChange;
+use cellfs_past::VolumeHistory;
+use cellfs_past::conflicts::PathConflict;
+use cellfs_past::stores::StoreChoice;
+use cellfs_programs::stores::finder::StoreFinder;
+use cellfs_programs::stores::note::StoreIdentity;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::*;

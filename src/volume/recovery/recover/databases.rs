@@ -7,12 +7,12 @@ use std::collections::HashSet;
 
 use cellfs_base::id::FileId;
 use cellfs_base::stamp::Dot;
-use cellfs_model::merge::databases::{SHARED_MEMORY, database_name};
 use cellfs_model::merge::intent;
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::draft::DotResolver;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordStore, commit};
+use cellfs_programs::sqlite::{SHARED_MEMORY, database_name};
 
 use crate::VolumeResult;
 use crate::committing::commit::{CommitBatch, WriteBase};

@@ -17,10 +17,10 @@ use bstr::ByteSlice;
 use cellfs_base::id::FileId;
 use cellfs_base::mount_table;
 use cellfs_base::name::EntryName;
-use cellfs_model::merge::databases::JOURNAL_MAGIC;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible;
 use cellfs_model::record::change::RecordChange;
+use cellfs_programs::sqlite::JOURNAL_MAGIC;
 
 use crate::VolumeResult;
 use crate::committing::commit::CommitBatch;

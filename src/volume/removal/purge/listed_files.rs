@@ -6,9 +6,9 @@ use std::collections::{HashMap, HashSet};
 
 use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
-use cellfs_model::merge::databases::{DATABASE_MAGIC, JOURNAL_MAGIC, database_name};
 use cellfs_model::merge::similarity::{WriteMethod, is_edit, is_text};
 use cellfs_model::record::conflict;
+use cellfs_programs::sqlite::{DATABASE_MAGIC, JOURNAL_MAGIC, database_name};
 use cellfs_storage::chunk::pointer::parse_pointer;
 
 use super::places::{BlobChanges, PlacedBlob, added_by, is_temporary, is_within};

@@ -8,9 +8,9 @@ use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectError, ObjectKi
 
 use super::{assert_listing, listing, start};
 use crate::merge::join::join;
-use crate::merge::tests::world::MergeTestWorld;
 use crate::record::RecordStore;
 use crate::record::cache::TrieCache;
+use crate::test_kit::MergeTestWorld;
 
 #[test]
 fn identical_edits_and_creates_do_not_conflict() {

@@ -1,7 +1,7 @@
 //! Operations on conflict copies, and copies of copies.
 
 use super::{assert_listing, id, start};
-use crate::merge::tests::world::MergeTestWorld;
+use crate::test_kit::MergeTestWorld;
 
 /// Builds a conflict: `/x.txt` holds B, and a conflict copy holds A.
 fn conflicting_edits() -> (MergeTestWorld, [usize; 2], &'static str) {

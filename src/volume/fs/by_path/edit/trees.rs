@@ -1,12 +1,12 @@
 //! Plans the changes that can cover a whole tree: deletions, renames and copies. Threads: the volume's.
 
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::change_time::change_time;
-use cellfs_model::history::snapshot::SnapshotEntry;
-use cellfs_model::history::version::{TREE_TAG_PREFIX, tree_tag};
 use cellfs_model::merge::intent::{self, IntentContext};
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::model::FileKind;
+use cellfs_past::change_time::change_time;
+use cellfs_past::snapshot::SnapshotEntry;
+use cellfs_past::version::{TREE_TAG_PREFIX, tree_tag};
 
 use super::{EditPlanner, EditTarget};
 use crate::fs::by_path::{PathChange, PathRefusal, PathResult, TREE_ENTRIES_MAX};
