@@ -10,6 +10,9 @@ use crate::limit;
 /// A git object id (SHA-1, collision-checked by git and gix alike).
 pub type Oid = gix_hash::ObjectId;
 
+/// An inode number as seen by the kernel. Never reused while the node runs.
+pub type InodeNumber = u64;
+
 /// Identifies a node by ed25519 public key, independent of address and host name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub [u8; 32]);

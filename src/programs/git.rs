@@ -17,10 +17,12 @@ mod config_merge;
 pub mod directory;
 mod filters;
 pub(crate) mod format;
+pub(crate) mod gate;
 pub(crate) mod index;
 pub mod index_stat;
 pub mod layout;
 mod line_sets;
+pub(crate) mod local_index;
 mod namesakes;
 mod object_ids;
 mod objects;
@@ -56,6 +58,7 @@ use self::checkout::{CheckoutMerge, KeptCheckout};
 use self::directory::{RepositoryResult, StateDirectory, StoredContentReader, if_here};
 use self::format::{CONFIG, RepositoryFormat};
 use self::index::GitIndex;
+use self::index_stat::INDEX_NAME;
 use self::patch::TreePatch;
 use self::ref_merge::RefMerge;
 use self::sides::{BOTH_SIDES, RepositorySide, RepositorySides, StateRoots};
@@ -66,7 +69,7 @@ pub const REPAIR_MESSAGE: &str =
 
 /// Plans the repair of the repositories in a joined state.
 #[derive(Clone, Copy)]
-pub struct RepositoryPlanner<'a> {
+pub struct RepairPlanner<'a> {
     /// Has the objects of all states, and takes the new blobs.
     pub src: RecordStore<'a>,
     /// Finds the commits of both sides.
@@ -79,9 +82,9 @@ pub struct RepositoryPlanner<'a> {
     pub is_purged: &'a dyn Fn(TypedBlob) -> bool,
 }
 
-impl std::fmt::Debug for RepositoryPlanner<'_> {
+impl std::fmt::Debug for RepairPlanner<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RepositoryPlanner").finish_non_exhaustive()
+        f.debug_struct("RepairPlanner").finish_non_exhaustive()
     }
 }
 
@@ -109,7 +112,7 @@ enum MergeBasis {
     EitherSide,
 }
 
-impl RepositoryPlanner<'_> {
+impl RepairPlanner<'_> {
     /// Plans the changes after the head `theirs` has been joined with the heads `ours`.
     ///
     /// # Errors
@@ -188,7 +191,7 @@ pub fn is_refresh_of_index(
     new: TypedBlob,
 ) -> RecordResult<bool> {
     let head = EntryName::new(b"HEAD").unwrap_or_else(|_| unreachable!("a name"));
-    if old.name.as_bytes() != b"index"
+    if old.name.as_bytes() != INDEX_NAME
         || visible::lookup(at.src, at.state, &old.parents, &head)?.is_none()
     {
         return Ok(false);
@@ -201,11 +204,32 @@ pub fn is_refresh_of_index(
     Ok(indexes.is_some_and(|(old, new)| old.differences(&new).next().is_none()))
 }
 
+/// Returns the version that has replaced a git index while a command was writing it, if that version is only another
+/// node's refresh. The write may replace such a version.
+pub fn find_unseen_refresh(
+    base: IntentContext<'_>,
+    seen: &VisibleEntry,
+) -> RecordResult<Option<VisibleEntry>> {
+    if seen.name.as_bytes() != INDEX_NAME {
+        return Ok(None);
+    }
+    match visible::lookup(base.src, base.state, &seen.parents, &seen.name)? {
+        Some(now)
+            if now.id() == seen.id()
+                && now.versions != seen.versions
+                && is_refresh_of_index(base, seen, now.content())? =>
+        {
+            Ok(Some(now))
+        }
+        _ => Ok(None),
+    }
+}
+
 /// Returns whether two states differ inside a git directory.
 ///
 /// # Errors
 /// Fails if a state cannot be read.
-pub fn differ_in_git_directory(
+pub fn differ_in_control_directory(
     src: RecordStore<'_>,
     large: &dyn StoredContentReader,
     states: [&RecordState; 2],

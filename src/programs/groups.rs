@@ -9,15 +9,18 @@ use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::{join_paths, split_last_name, strip_directory};
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::record::RecordResult;
+use cellfs_model::record::{RecordResult, conflict};
+use serde::{Deserialize, Serialize};
 
 use crate::git::directory::{StateDirectory, StoredContentReader, if_here};
 use crate::git::index::GitIndex;
 use crate::git::layout::RepositoryLayout;
 use crate::sqlite::{database_name, sidecar_names};
+use crate::stores::finder::StoreFinder;
 
 /// Files that belong together. Directories are named by their canonical ids.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(from = "StoredFileGroup", into = "StoredFileGroup")]
 pub enum FileGroup {
     /// A SQLite database and its sidecars.
     Database {
@@ -31,6 +34,27 @@ pub enum FileGroup {
         /// The git directory.
         git_dir: FileId,
     },
+}
+
+/// The directory of a database with its name, or a git directory.
+type StoredFileGroup = (FileId, Option<EntryName>);
+
+impl From<FileGroup> for StoredFileGroup {
+    fn from(group: FileGroup) -> Self {
+        match group {
+            FileGroup::Database { dir, name } => (dir, Some(name)),
+            FileGroup::Repository { git_dir } => (git_dir, None),
+        }
+    }
+}
+
+impl From<StoredFileGroup> for FileGroup {
+    fn from(stored: StoredFileGroup) -> Self {
+        match stored {
+            (dir, Some(name)) => Self::Database { dir, name },
+            (git_dir, None) => Self::Repository { git_dir },
+        }
+    }
 }
 
 /// The part of a file in its group.
@@ -52,6 +76,7 @@ struct TrackedFiles {
 /// Finds the groups of files in one state. Questions about many files share their work.
 pub struct GroupFinder<'a> {
     layout: RepositoryLayout<'a>,
+    stores: StoreFinder<'a>,
     /// For each directory that was examined, the repository whose working tree begins there.
     working_trees: HashMap<Vec<u8>, Option<TrackedFiles>>,
 }
@@ -67,6 +92,7 @@ impl<'a> GroupFinder<'a> {
     pub fn new(at: IntentContext<'a>, large: &'a dyn StoredContentReader) -> Self {
         Self {
             layout: RepositoryLayout::new(StateDirectory::root(at, large)),
+            stores: StoreFinder::new(at),
             working_trees: HashMap::new(),
         }
     }
@@ -110,6 +136,35 @@ impl<'a> GroupFinder<'a> {
             group: FileGroup::Repository { git_dir },
             is_essential: false,
         }))
+    }
+
+    /// Like [`Self::group_of`]. A conflict copy of a database is a version of the same file, so its sidecars wait with it.
+    pub fn held_group_of(&mut self, id: FileId) -> RecordResult<Option<GroupMembership>> {
+        let mut member = self.group_of(id)?;
+        if let Some(FileGroup::Database { name, .. }) =
+            member.as_mut().map(|found| &mut found.group)
+            && let Some((original, _)) = conflict::parse(name)
+            && let Ok(original) = EntryName::new(original.as_slice())
+        {
+            *name = original;
+        }
+        Ok(member)
+    }
+
+    /// Returns whether a file is a database with a sidecar, or such a sidecar.
+    pub fn is_in_database(&mut self, id: FileId) -> RecordResult<bool> {
+        let group = self.group_of(id)?.map(|member| member.group);
+        Ok(matches!(group, Some(FileGroup::Database { .. })))
+    }
+
+    /// Returns whether the other files of a group are useless without this file's content.
+    pub fn is_essential(&mut self, id: FileId) -> RecordResult<bool> {
+        Ok(self.group_of(id)?.is_some_and(|member| member.is_essential))
+    }
+
+    /// Returns whether another version of a file would not match the other files of its group or store.
+    pub fn needs_matching_files(&mut self, id: FileId) -> RecordResult<bool> {
+        Ok(self.is_essential(id)? || self.stores.needs_matching_files(id)?)
     }
 
     fn find_database(&self, dirs: &[FileId], name: &EntryName) -> RecordResult<Option<FileGroup>> {

@@ -8,6 +8,8 @@
 //! reading objects. Threads: any.
 
 pub mod copies;
+pub(crate) mod format;
+pub(crate) mod open;
 
 use std::collections::BTreeMap;
 
@@ -25,6 +27,8 @@ use cellfs_storage::git::objects::ObjectKind;
 use self::copies::{DatabaseCopies, list_copy_names};
 use crate::idle::YieldChanges;
 
+/// The message of a commit that holds a [`PairingPlan`].
+pub const PAIRING_MESSAGE: &str = "keep each database with its own journal\n";
 /// The suffix of the index of a write-ahead log. SQLite rebuilds the index, so the file holds no data.
 pub const SHARED_MEMORY: &[u8] = b"-shm";
 /// The suffix of a rollback journal.
@@ -44,6 +48,12 @@ pub const JOURNAL_HEADER_BYTES: u32 = 28;
 pub fn has_journal_ended(start: &[u8]) -> bool {
     let mut header = start.iter().take(JOURNAL_HEADER_BYTES as usize);
     header.all(|byte| *byte == 0)
+}
+
+/// Returns whether a name is that of the shared memory of a database, which programs map and which holds no data.
+#[must_use]
+pub fn is_shared_memory(name: &EntryName) -> bool {
+    name.as_bytes().ends_with(SHARED_MEMORY)
 }
 
 /// Returns the names of the files that SQLite keeps beside a database.

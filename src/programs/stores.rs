@@ -8,11 +8,13 @@
 
 pub mod contents;
 mod differences;
+pub(crate) mod evidence;
 pub mod finder;
 pub mod formats;
 mod meeting;
 pub mod note;
 mod sides;
+pub(crate) mod unsettled_files;
 
 pub use differences::{find_changed, find_changed_in_use, find_touched};
 pub use meeting::StoreMeeting;

@@ -102,7 +102,7 @@ pub enum VolumeError {
     #[error(
         "several nodes have changed this store, so it cannot be opened until it is settled; see: cellfs conflicts"
     )]
-    MixedStore,
+    Unsettled,
     /// The node cannot keep a further lock.
     #[error("no locks are available")]
     TooManyLocks,

@@ -13,7 +13,7 @@
 //! | `large` | Stores, reads and evicts large files |
 //! | `local` | Stores the paths that stay on this node |
 //! | `rules` | Decides what this node may write |
-//! | `git_index` | Gives git's index the `stat` data of this node |
+//! | `local_index` | Gives git's index the `stat` data of this node |
 //! | `receiving` | Moves the inode table to a new view |
 //! | `committing` | Turns writes into commits, on the worker |
 //! | `ordered` | Proposes commits to the voters |
@@ -53,6 +53,7 @@ use cellfs_model::lease::LeaseRefusal;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::change::RecordChange;
+use cellfs_programs::CommandGate;
 use cellfs_storage::chunk::store::ChunkStore;
 use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::ObjectStore;
@@ -66,12 +67,12 @@ pub mod error;
 mod export;
 pub mod fs;
 mod git_clients;
-pub mod git_index;
 pub mod history;
 pub mod inodes;
 pub mod journal;
 pub mod large;
 pub mod local;
+pub mod local_index;
 pub mod ordered;
 mod receiving;
 pub mod recovery;
@@ -97,7 +98,7 @@ use inodes::inode_table::{CacheInvalidation, InodeTable, LookupContext};
 use inodes::mounts::MountRegistry;
 use inodes::preview_table::FilePreview;
 use inodes::shared_table::SharedInodeTable;
-use inodes::{blobs, git_gate, size_holds};
+use inodes::{blobs, size_holds};
 use large::{LargeFiles, content_dir};
 use recovery::{disk_full, startup};
 use removal::HistoryRemover;
@@ -268,8 +269,8 @@ pub struct Volume {
     fails_corrections: AtomicBool,
     mounts: Arc<MountRegistry>,
     size_holds: size_holds::SizeHolds,
-    git_gate: git_gate::GitGate,
-    saved_indexes: git_index::SavedIndexes,
+    command_gate: CommandGate,
+    saved_indexes: local_index::SavedIndexes,
     listener: Arc<dyn CommitListener>,
     level_waiter: OnceLock<Arc<dyn LevelWaiter>>,
     disk_reserve: OnceLock<Arc<DiskReserve>>,
@@ -404,8 +405,8 @@ impl Volume {
             fails_corrections: AtomicBool::new(false),
             mounts,
             size_holds: size_holds::SizeHolds::default(),
-            git_gate: git_gate::GitGate::default(),
-            saved_indexes: git_index::SavedIndexes::default(),
+            command_gate: CommandGate::default(),
+            saved_indexes: local_index::SavedIndexes::default(),
             listener,
             level_waiter: OnceLock::new(),
             disk_reserve: OnceLock::new(),
@@ -556,8 +557,8 @@ impl Volume {
 
     /// Returns the access to the indexes of git's working trees.
     #[must_use]
-    pub fn git_indexes(&self) -> git_index::GitIndexes<'_> {
-        git_index::GitIndexes { volume: self }
+    pub fn local_indexes(&self) -> local_index::LocalIndexes<'_> {
+        local_index::LocalIndexes { volume: self }
     }
 
     /// Returns the warnings for `cellfs status`.
@@ -620,7 +621,7 @@ impl Volume {
         let n = self.journal.append(&JournalEntry::Op(patches))?;
         table.mark_recorded(&submodules);
         let now = Instant::now();
-        table.note_git_objects(&self.git_gate, &changes, now);
+        table.note_loose_objects(&self.command_gate, &changes, now);
         table.uncommitted.queue(n, lease, changes, now);
         Ok(n)
     }
@@ -685,7 +686,7 @@ impl Volume {
     /// See [`Volume::flush_all`]. Uncommitted changes remain in the journal.
     pub fn stop(&self) -> VolumeResult<()> {
         let done = self.work.call(WorkerRequest::Stop).and_then(|done| done);
-        self.git_indexes().record_accepted_versions();
+        self.local_indexes().record_accepted_versions();
         let handle = lock(&self.worker).take();
         if let Some(h) = handle
             && h.join().is_err()

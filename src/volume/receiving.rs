@@ -3,8 +3,8 @@
 //! The worker calls this module after it has admitted heads or made a commit.
 
 pub(crate) mod growth;
+mod kept_locks;
 pub(crate) mod open_databases;
 pub(crate) mod preview;
 pub(crate) mod reconcile;
 pub(crate) mod refresh;
-mod store_locks;

@@ -109,7 +109,7 @@ pub(super) const GENERATION: Generation = Generation(0);
 
 /// Returns how long the kernel may cache any name in a directory.
 pub(super) fn name_cache_time(fs: &VolumeFs, dir: u64) -> Duration {
-    if fs.has_git_locks(dir) || fs.has_guarded_names(dir) {
+    if fs.has_command_locks(dir) || fs.has_guarded_names(dir) {
         Duration::ZERO
     } else if fs.has_moving_names(dir) {
         SNAPSHOT_NAME_TTL

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use cellfs_base::id::{BranchId, FileId, Oid};
 use cellfs_base::name::EntryName;
-use cellfs_base::stamp::Dot;
+use cellfs_base::stamp::{Dot, Hlc, Stamp};
 use serde::{Deserialize, Serialize};
 
 use crate::record::model::{FileKind, Record, TypedBlob, XattrName, maybe_oid_bytes, oid_bytes};
@@ -28,6 +28,13 @@ pub use crate::record::fields::MOUNT_OWNER;
 pub const PENDING_DOT: Dot = Dot {
     branch: BranchId(0),
     seq: 0,
+};
+
+/// Stands for the commit that is being planned.
+pub const PENDING_STAMP: Stamp = Stamp {
+    hlc: Hlc(u64::MAX),
+    branch: PENDING_DOT.branch,
+    seq: PENDING_DOT.seq,
 };
 
 /// A single operation on a state.

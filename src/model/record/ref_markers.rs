@@ -28,7 +28,7 @@ pub const PUSHED_STATE: &str = "refs/cellfs/pushed-state";
 pub const REPLACED: &str = "refs/cellfs/replaced";
 /// A note of the entries that did not follow a renamed directory; see [`crate::merge::left_behind`].
 pub const LEFT_BEHIND: &str = "refs/cellfs/left-behind";
-/// A note of the stores that two sides have changed; see [`crate::merge::stores::note`].
+/// A note of the stores that two sides have changed; see `cellfs_programs::stores::note`.
 pub const UNSETTLED_STORES: &str = "refs/cellfs/unsettled-stores";
 /// Notes that say where the history is cut; see [`crate::record::removal`].
 pub const CUT: &str = "refs/cellfs/cut";

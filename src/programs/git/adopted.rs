@@ -7,14 +7,13 @@
 use std::collections::BTreeMap;
 
 use cellfs_base::path::join_paths;
-use cellfs_base::stamp::Stamp;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::RecordResult;
-use cellfs_model::record::change::{self, RecordChange};
+use cellfs_model::record::change::{self, PENDING_STAMP, RecordChange};
 use cellfs_model::record::state::RecordState;
 use cellfs_storage::git::objects::ObjectKind;
 
-use super::RepositoryPlanner;
+use super::RepairPlanner;
 use super::checkout::{is_operation_path, list_autostashes};
 use super::directory::{RepositoryError, RepositoryResult, StateDirectory, if_here};
 use super::format::{CONFIG, RepositoryFormat};
@@ -88,9 +87,9 @@ impl IndexedFiles {
     }
 }
 
-impl RepositoryPlanner<'_> {
-    /// Plans the changes of `state` that keep the work in `adopted`. `stamp` is one that no commit
-    /// has. Returns `None` if a part of either repository cannot be read.
+impl RepairPlanner<'_> {
+    /// Plans the changes of `state` that keep the work in `adopted`. Returns
+    /// `None` if a part of either repository cannot be read.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -98,7 +97,6 @@ impl RepositoryPlanner<'_> {
         self,
         state: &RecordState,
         adopted: &AdoptedRepository,
-        stamp: Stamp,
     ) -> RecordResult<Option<Vec<RecordChange>>> {
         let src = self.src;
         let root = |state| StateDirectory::root(IntentContext { src, state }, self.large);
@@ -115,7 +113,7 @@ impl RepositoryPlanner<'_> {
         }
         let empty = RecordState::empty(src)?;
         let creations = files.into_changes(&only(&empty), self.mint_id)?;
-        let copy = change::apply(src, self.dots, &empty, stamp, &creations)?;
+        let copy = change::apply(src, self.dots, &empty, PENDING_STAMP, &creations)?;
 
         let git_dir = root(state).subdirectory(&adopted.git_dir)?;
         // An ignored git directory is in the folder, but in no state.

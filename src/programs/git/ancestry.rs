@@ -15,7 +15,7 @@ use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordResult, RecordStore, change, git_commit};
 
 use super::sides::RepositorySide;
-use super::{JoinedStates, MergeBasis, REPAIR_MESSAGE, RepositoryPlanner};
+use super::{JoinedStates, MergeBasis, REPAIR_MESSAGE, RepairPlanner};
 
 /// One merge derives at most this many repaired bases. Older bases count as they were joined.
 const DERIVED_BASES_MAX: u64 = 16;
@@ -24,7 +24,7 @@ const DERIVED_BRANCHES_END: u64 = u64::MAX - 16;
 
 /// Returns what decides between the heads `ours` and the head `theirs`.
 pub(super) fn find_basis(
-    planner: RepositoryPlanner<'_>,
+    planner: RepairPlanner<'_>,
     ours: &[MergeHead],
     theirs: &MergeHead,
 ) -> RecordResult<MergeBasis> {
@@ -106,7 +106,7 @@ fn add_seen_ancestors(
 
 /// Derives the bases for one merge.
 struct BaseFinder<'a> {
-    planner: RepositoryPlanner<'a>,
+    planner: RepairPlanner<'a>,
     derived_count: Cell<u64>,
 }
 
@@ -131,7 +131,7 @@ impl BaseFinder<'_> {
 
     /// Returns a head that has the repaired join of two heads.
     fn merge(&self, first: &MergeHead, second: &MergeHead) -> RecordResult<MergeHead> {
-        let RepositoryPlanner { src, dots, .. } = self.planner;
+        let RepairPlanner { src, dots, .. } = self.planner;
         let joined = join::join(src, dots, &[first.clone(), second.clone()])?;
         self.derived_count.set(self.derived_count.get() + 1);
         let stamp = Stamp {
@@ -147,7 +147,7 @@ impl BaseFinder<'_> {
                 branch: stamp.branch.0,
                 n: minted.replace(minted.get() + 1),
             };
-            let planner = RepositoryPlanner {
+            let planner = RepairPlanner {
                 mint_id: &mint_id,
                 ..self.planner
             };

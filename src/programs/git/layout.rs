@@ -8,7 +8,8 @@
 use std::collections::HashMap;
 
 use bstr::ByteSlice;
-use cellfs_base::id::FileId;
+use cellfs_base::id::{FileId, InodeNumber};
+use cellfs_base::name::EntryName;
 use cellfs_base::path::{components, join_paths, split_last_name, strip_directory};
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::UnifiedDirCache;
@@ -24,6 +25,41 @@ pub(crate) const LINKED_CHECKOUTS: &[u8] = b"worktrees";
 pub(super) const ALTERNATES: &[u8] = b"info/alternates";
 /// At most this many alternates are read, including those of alternates.
 const ALTERNATES_MAX: usize = 64;
+
+/// Returns whether a directory of the folder is a git directory. `kind_of` looks a name up in it.
+///
+/// # Errors
+/// Fails if `kind_of` does.
+pub fn is_control_directory<E>(
+    name: Option<&EntryName>,
+    kind_of: impl Fn(&str) -> Result<Option<FileKind>, E>,
+) -> Result<bool, E> {
+    // `git init` takes its first lock before the directory is complete.
+    Ok(name.is_some_and(|name| name.as_bytes() == b".git")
+        || kind_of("HEAD")? == Some(FileKind::File) && kind_of("objects")? == Some(FileKind::Dir))
+}
+
+/// Returns the directory above `objects`, given the places of `objects` or of a directory of loose objects, and of
+/// its ancestors.
+pub fn directory_above_objects<'a>(
+    mut places: impl Iterator<Item = &'a (InodeNumber, EntryName)>,
+) -> Option<InodeNumber> {
+    let mut place = places.next()?;
+    let name = place.1.as_bytes();
+    if name.len() == 2 && name.iter().all(u8::is_ascii_hexdigit) {
+        place = places.next()?;
+    }
+    (place.1.as_bytes() == b"objects").then_some(place.0)
+}
+
+/// Returns whether a file may be a pack or a loose object, by its path alone.
+#[must_use]
+pub fn may_be_object(path: &[EntryName]) -> bool {
+    let [.., store, directory, _] = path else {
+        return false;
+    };
+    store.as_bytes() == b"objects" && matches!(directory.as_bytes(), b"pack" | [_, _])
+}
 
 /// Returns whether git would use a file of this name as a lock, if it is in a git directory.
 #[must_use]

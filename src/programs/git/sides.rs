@@ -11,7 +11,7 @@ use cellfs_model::merge::visible::VisibleEntry;
 use cellfs_model::record::model::TypedBlob;
 use cellfs_model::record::{RecordResult, commit, git_commit};
 
-use super::RepositoryPlanner;
+use super::RepairPlanner;
 use super::changed_paths::{ChangedPaths, ContestedRepository};
 use super::directory::{StateDirectory, if_here};
 use super::format::{CONFIG, RepositoryFormat};
@@ -186,7 +186,7 @@ pub(super) struct RepositorySides<'a> {
     side_places: [RepositoryPlace<'a>; 2],
     merged_place: RepositoryPlace<'a>,
     all_changes: &'a ChangedPaths,
-    planner: RepositoryPlanner<'a>,
+    planner: RepairPlanner<'a>,
 }
 
 /// The root directories of the states that a plan reads.
@@ -199,7 +199,7 @@ pub(super) struct StateRoots<'a> {
 
 impl<'a> RepositorySides<'a> {
     pub(super) fn new(
-        planner: RepositoryPlanner<'a>,
+        planner: RepairPlanner<'a>,
         roots: &StateRoots<'a>,
         all_changes: &'a ChangedPaths,
         repository: &ContestedRepository,

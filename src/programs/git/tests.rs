@@ -22,7 +22,7 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use testkit::git_work::{GitLedger, RepositoryWork, run_script};
 
 use crate::git::directory::StoredContentReader;
-use crate::git::{JoinedStates, REPAIR_MESSAGE, RepositoryPlanner};
+use crate::git::{JoinedStates, REPAIR_MESSAGE, RepairPlanner};
 
 const NODES: usize = 3;
 const EVENTS: usize = 30;
@@ -205,7 +205,7 @@ impl GitWorld {
     fn plan(&self, ours: &[usize], commit: usize) -> (Vec<usize>, Vec<RecordChange>) {
         let all = BTreeSet::from_iter(ours.iter().copied().chain([commit]));
         let heads = Vec::from_iter(self.world.maximal(&all));
-        let planner = RepositoryPlanner {
+        let planner = RepairPlanner {
             src: self.world.src(),
             dots: &self.world,
             large: &NoLargeFiles,

@@ -21,7 +21,7 @@ use cellfs_model::record::{RecordError, RecordResult};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::marks::is_marked_idle;
-use crate::sqlite::{SHARED_MEMORY, sidecar_names};
+use crate::sqlite::{is_shared_memory, sidecar_names};
 
 /// The most commits that are searched for the deleted file which a new file brings back.
 const SEARCHED_COMMITS_MAX: usize = 10_000;
@@ -101,7 +101,7 @@ impl VersionInState {
     /// Returns whether the version is a journal or a log with content.
     pub(super) fn is_filled_log(&self) -> bool {
         let place = self.record.visible_location();
-        !self.is_empty() && place.is_some_and(|at| !at.name.as_bytes().ends_with(SHARED_MEMORY))
+        !self.is_empty() && place.is_some_and(|at| !is_shared_memory(&at.name))
     }
 }
 

@@ -14,7 +14,7 @@ use cellfs_model::record::{RecordResult, RecordStore};
 
 use super::contents::StoreContents;
 use super::finder::{StoreFinder, StorePlace};
-use super::formats::{MemberPart, RENAMED_SQLITE, StoreFormat};
+use super::formats::{RENAMED_SQLITE, StoreFormat};
 use super::note::StoreIdentity;
 
 /// Stores by their paths in the later of two states.
@@ -159,7 +159,7 @@ fn find_data(
         return Ok(None);
     };
     let store = finder.store_of(&path)?;
-    let store = store.filter(|store| store.part_of(&path) == Some(MemberPart::Data));
+    let store = store.filter(|store| store.has_data_at(&path));
     Ok(store.map(|store| (store, path)))
 }
 

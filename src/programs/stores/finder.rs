@@ -74,6 +74,12 @@ impl StorePlace {
     pub fn part_of(&self, path: &VolumePath) -> Option<MemberPart> {
         self.format.part_of(self.key_of(path)?)
     }
+
+    /// Returns whether the file at `path` is data of the store.
+    #[must_use]
+    pub fn has_data_at(&self, path: &VolumePath) -> bool {
+        self.part_of(path) == Some(MemberPart::Data)
+    }
 }
 
 /// Returns the ids of the directory at a path, or none if the state lacks the directory.
@@ -164,8 +170,7 @@ impl<'a> StoreFinder<'a> {
             return Ok(false);
         };
         let store = self.store_of(&path)?;
-        let Some(store) = store.filter(|store| store.part_of(&path) == Some(MemberPart::Data))
-        else {
+        let Some(store) = store.filter(|store| store.has_data_at(&path)) else {
             return Ok(false);
         };
         if let Some(known) = self.has_several_files.get(&store.path) {
@@ -440,4 +445,13 @@ impl<'a> StoreFinder<'a> {
             bytes => Ok(bytes?),
         }
     }
+}
+
+/// Returns the store of which `path` is a lock or a cache.
+pub fn find_owner_of_lock(
+    at: IntentContext<'_>,
+    path: &VolumePath,
+) -> RecordResult<Option<StorePlace>> {
+    let store = StoreFinder::new(at).store_of(path)?;
+    Ok(store.filter(|store| store.part_of(path) == Some(MemberPart::Uncounted)))
 }

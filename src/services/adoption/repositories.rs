@@ -83,6 +83,11 @@ impl AdoptionService {
             node: self.members.name_of(self.members.id()),
             mtime: clock::now_ns(),
         };
-        Ok(volume.adopt_repository(&command.git_dir, adopted)?)
+        let message = "adopt the work in a git repository";
+        Ok(
+            volume.repair_at(&command.git_dir, message, move |planner, state| {
+                planner.plan_adoption(state, &adopted)
+            })?,
+        )
     }
 }

@@ -119,7 +119,7 @@ impl UpkeepService {
             return Ok(());
         }
 
-        volume.git_indexes().record_accepted_versions();
+        volume.local_indexes().record_accepted_versions();
         let repo = volume.repo();
         let history = self.volumes.history(volume);
         repo.read_across_prunes(|| history.update_index(&history_tip(&volume.view())))?;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
@@ -16,10 +17,10 @@ use cellfs_programs::stores::finder::StorePlace;
 use cellfs_programs::stores::formats::MemberPart;
 use cellfs_programs::stores::note::{StoreSide, UnsettledStore};
 use cellfs_storage::git::objects::ObjectStore;
-use cellfs_volume::committing::stores::{await_closed_store, find_open_member};
+use cellfs_volume::committing::overtaken::find_open_path;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::removal::unfinished::require_at_rest;
-use cellfs_volume::{ChangeRequest, Volume};
+use cellfs_volume::{ChangeRequest, Volume, VolumeResult};
 
 use super::HistoryService;
 use super::commands::RequestedResolution;
@@ -358,4 +359,22 @@ fn commit_choice(
         commit: commit.map(|commit| commit.to_string()),
         ..report
     })
+}
+
+/// The kernel reports the last close of a file after the program has ended.
+const CLOSE_REPORTED_WITHIN: Duration = Duration::from_secs(1);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns a member of a store that a program has open.
+fn find_open_member(volume: &Volume, place: &StorePlace) -> VolumeResult<Option<VolumePath>> {
+    find_open_path(volume, |path| place.part_of(path).is_some())
+}
+
+/// Gives a program that has just ended the time to be seen closing a store.
+pub(super) fn await_closed_store(volume: &Volume, place: &StorePlace) -> VolumeResult<()> {
+    let deadline = Instant::now() + CLOSE_REPORTED_WITHIN;
+    while find_open_member(volume, place)?.is_some() && Instant::now() < deadline {
+        std::thread::sleep(CLOSE_POLL_INTERVAL);
+    }
+    Ok(())
 }

@@ -22,7 +22,6 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::record::model::FileKind;
 use cellfs_past::VolumeHistory;
 use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
-use cellfs_volume::committing::stores::await_closed_store;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::history::UNDO_SUBJECT;
 use cellfs_volume::history::view::View;
@@ -42,7 +41,7 @@ use super::entries::reports::{
 };
 use super::entries::{find_entry, name_successor};
 use super::reports::SkipReason;
-use super::stores::require_unused;
+use super::stores::{await_closed_store, require_unused};
 use super::{FULL_LIST_BYTES_MAX, HistoryService};
 
 /// The most bytes of each list in a report, apart from the removals.

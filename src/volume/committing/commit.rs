@@ -24,15 +24,15 @@ use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::partial_versions::mark_continued_writes;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordStore, conflict};
-use cellfs_programs::git::is_refresh_of_index;
-use cellfs_programs::idle;
+use cellfs_programs::{
+    GroupEvidence, INDEX_NAME, find_unseen_refresh, is_refresh_of_index, mark_idle,
+};
 use cellfs_storage::chunk::ChunkedFile;
 use cellfs_storage::git::objects::ObjectStore;
 
 use crate::VolumeResult;
 use crate::history::chain::{self, CommitContext, CommitRequest, DurableCommit};
 use crate::history::paths::{find_vanished_dirs, new_place};
-use crate::history::stores::StoreEvidence;
 use crate::history::threshold::ThresholdResolver;
 use crate::history::view::View;
 use crate::inodes::chunk_spool::ChunkSpool;
@@ -104,7 +104,7 @@ pub(crate) struct CommitBatch {
     /// For a batch of changes in ordered directories, their leases.
     pub(crate) leases: BTreeSet<cellfs_base::id::LeaseId>,
     /// Which stores the writing programs may have seen in an outdated state.
-    pub(crate) stores: StoreEvidence,
+    pub(crate) evidence: GroupEvidence,
 }
 
 impl CommitBatch {
@@ -410,11 +410,11 @@ pub(crate) fn write_batch(
         message: &commit_message(batch, base.state == RecordState::empty(src)?),
     };
     let mut prepared = chain::prepare_commit(context, base, &stage, &request)?;
-    prepared.stores = batch.stores.clone();
+    prepared.evidence = batch.evidence.clone();
     let mut idle_files = find_unchanged_saves(sight, batch, &blobs)?;
     idle_files.extend(find_late_refreshes(sight, batch, &blobs)?);
     idle_files.extend(&batch.idle_databases);
-    prepared.keep_commit = idle::mark_idle(&stage, prepared.keep_commit, batch.stamp, &idle_files)?;
+    prepared.keep_commit = mark_idle(&stage, prepared.keep_commit, batch.stamp, &idle_files)?;
     let continued = list_continued_writes(batch, &blobs);
     prepared.keep_commit =
         mark_continued_writes(&stage, prepared.keep_commit, batch.stamp, &continued)?;
@@ -497,7 +497,7 @@ fn find_unchanged_saves(
 }
 
 /// Returns the git indexes that `git status` has refreshed while a merge replaced them. That happens if a merge or the
-/// command outlasts the patience of the [gate](crate::inodes::git_gate), and no repair of the repository follows it.
+/// command outlasts the patience of the [gate](cellfs_programs::CommandGate), and no repair of the repository follows it.
 fn find_late_refreshes(
     base: IntentContext<'_>,
     batch: &CommitBatch,
@@ -506,7 +506,7 @@ fn find_late_refreshes(
     let mut refreshed = Vec::new();
     for file in &batch.written {
         if let WriteBase::Shown(old) = &file.base
-            && old.name.as_bytes() == b"index"
+            && old.name.as_bytes() == INDEX_NAME
             && let Some(record) = base.record(file.id)?
             && record
                 .content
@@ -518,27 +518,6 @@ fn find_late_refreshes(
         }
     }
     Ok(refreshed)
-}
-
-/// Returns the version that has replaced a git index while a command was writing it, if that version is only another
-/// node's refresh. This is the reverse of [`find_late_refreshes`], and the write may replace such a version.
-fn find_unseen_refresh(
-    base: IntentContext<'_>,
-    seen: &VisibleEntry,
-) -> VolumeResult<Option<VisibleEntry>> {
-    if seen.name.as_bytes() != b"index" {
-        return Ok(None);
-    }
-    match visible::lookup(base.src, base.state, &seen.parents, &seen.name)? {
-        Some(now)
-            if now.id() == seen.id()
-                && now.versions != seen.versions
-                && is_refresh_of_index(base, seen, now.content())? =>
-        {
-            Ok(Some(now))
-        }
-        _ => Ok(None),
-    }
 }
 
 fn commit_message(batch: &CommitBatch, is_first: bool) -> String {

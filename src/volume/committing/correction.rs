@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cellfs_base::id::Oid;
-use cellfs_programs::git;
+use cellfs_programs::differ_in_control_directory;
 use cellfs_storage::git::objects::LayeredStore;
 
 use super::commit::CommitBatch;
-use super::repositories::MeetingSides;
+use super::repairs::MeetingSides;
 use super::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::chain::DurableCommit;
@@ -24,7 +24,7 @@ use crate::{Volume, VolumeResult};
 
 const RETRY_AFTER: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 2 });
 const TOPIC: &str = "merge correction";
-const REPOSITORY_TOPIC: &str = "unmerged repository";
+const REPAIR_TOPIC: &str = "unmerged repository";
 
 /// How two sides have come to meet in a view.
 #[derive(Debug)]
@@ -72,14 +72,13 @@ impl UncorrectedMerge {
             let objects = self.view.stage.clone();
             let both = LayeredStore::new(objects, view.stage.clone());
             let states = [&self.view.state, &view.state];
-            if git::differ_in_git_directory(volume.store.source_of(&both), &*volume.large, states)?
-            {
+            if differ_in_control_directory(volume.store.source_of(&both), &*volume.large, states)? {
                 meeting = None;
                 let warning = "git has changed a repository before the node could finish merging it; check \
                                the repositories in the folder with: git fsck";
                 volume
                     .warnings()
-                    .set(REPOSITORY_TOPIC, Some(warning.to_owned()));
+                    .set(REPAIR_TOPIC, Some(warning.to_owned()));
             }
         }
         match &self.cause {
@@ -118,7 +117,7 @@ impl FailedCorrections {
                 "a merge before the last start was not complete, and cannot be repeated; check the databases and \
                  git repositories in the folder: {error}"
             );
-            volume.warnings().set(REPOSITORY_TOPIC, Some(warning));
+            volume.warnings().set(REPAIR_TOPIC, Some(warning));
             Vec::new()
         });
         let last = find_last_merge(volume, last_admitted);
@@ -177,7 +176,7 @@ impl VolumeWorker<'_> {
         }
 
         let volume = self.volume;
-        let _closed = volume.git_gate.close();
+        let _closed = volume.command_gate.close();
         while let Some(merge) = self.failed_corrections.merges.first() {
             match merge.correct(volume, &volume.view()) {
                 Ok(correction) => {

@@ -22,12 +22,13 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::{self, VisibleEntry};
-use cellfs_programs::sqlite::copies::DatabaseCopies;
-use cellfs_programs::sqlite::{SHARED_MEMORY, database_name, sidecar_names};
+use cellfs_programs::{
+    CatchUpStage, DatabaseActivity, DatabaseCopies, OpenDatabase, database_name, is_shared_memory,
+    sidecar_names,
+};
 
 use super::plan::{CommitFacts, CommitPlan, StayReason};
 use crate::history::paths::path_in_state;
-use crate::inodes::database_table::{CatchUpStage, DatabaseActivity, OpenDatabase, is_sqlite_lock};
 use crate::inodes::inode::{InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::locks::{FileLock, LockFamily};
@@ -56,7 +57,7 @@ impl InodeTable {
         let Some((dir, name)) = inode.and_then(|inode| inode.place.clone()) else {
             return;
         };
-        if !is_sqlite_lock(lock) {
+        if !lock.is_on_database() {
             return self.note_checkpoint_lock(dir, &name, lock);
         }
 
@@ -162,7 +163,7 @@ impl InodeTable {
             .get(&ino)
             .filter(|inode| inode.place.is_none() && !inode.removed);
         inode.is_some_and(|inode| inode.lease.is_none())
-            && is_sqlite_lock(request)
+            && request.is_on_database()
             && self.locks.on(ino).is_empty()
     }
 
@@ -342,7 +343,7 @@ impl InodeTable {
             database.sidecars = sidecars.clone().map(|sidecar| sidecar.id()).collect();
             let has_journal = sidecars
                 .into_iter()
-                .any(|sidecar| !sidecar.shown.name.as_bytes().ends_with(SHARED_MEMORY));
+                .any(|sidecar| !is_shared_memory(&sidecar.shown.name));
             let activity = self.review_activity(*ino, database);
             if is_in_transaction {
                 database.activity = self.continue_activity(*ino, database, activity);

@@ -94,9 +94,9 @@ impl CommitDemand {
         volume: &Volume,
         table: &InodeTable,
         branch: CommitBranch,
-        is_git_running: bool,
+        is_command_running: bool,
     ) -> CommitPlan {
-        self.plan_without(volume, table, branch, is_git_running, &HashSet::new())
+        self.plan_without(volume, table, branch, is_command_running, &HashSet::new())
     }
 
     /// Like [`Self::plan`], but the inodes in `unread` have no [capture](super::capture) and must stay.
@@ -105,7 +105,7 @@ impl CommitDemand {
         volume: &Volume,
         table: &InodeTable,
         branch: CommitBranch,
-        is_git_running: bool,
+        is_command_running: bool,
         unread: &HashSet<InodeNumber>,
     ) -> CommitPlan {
         let now = Instant::now();
@@ -116,7 +116,7 @@ impl CommitDemand {
             until: *self.until.get_or_insert_with(|| writes.position()),
             began: self.began,
         };
-        let mut facts = gather_facts(volume, table, is_git_running, now);
+        let mut facts = gather_facts(volume, table, is_command_running, now);
         for content in &mut facts.contents {
             if unread.contains(&content.ino) {
                 content.reasons.push(StayReason::Unread);

@@ -42,9 +42,9 @@ use crate::inodes::hold_table::{FileFallback, HoldTable, ShownView};
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::late_commits::LateCommits;
-use crate::inodes::mixed_stores;
 use crate::inodes::mounts::MountRegistry;
 use crate::inodes::shared_table::SharedInodeTable;
+use crate::inodes::unsettled;
 use crate::large::LargeFiles;
 use crate::receiving::reconcile::ChangeOrigin;
 use crate::{PartHandles, VolumeResult, VolumeStart, WorkerQueue};
@@ -183,7 +183,7 @@ impl FolderHolds {
         self.worker.run(move |worker| {
             // A group moves as in a merge: between two git commands, and after the local writes.
             let volume = worker.volume;
-            let _closed = moves_group.then(|| volume.git_gate.close());
+            let _closed = moves_group.then(|| volume.command_gate.close());
             if moves_group {
                 worker.commit_closed()?;
             }
@@ -359,7 +359,7 @@ fn is_complete(owner: &FolderHolds, kind: FileKind, blob: &Oid) -> bool {
 impl VolumeWorker<'_> {
     /// Returns what the folders are to show when the view without holds becomes `target`.
     pub(crate) fn hold_back(&self, target: &View, cause: HoldCause<'_>) -> ShownView {
-        mixed_stores::prepare_view(self.volume, target);
+        unsettled::prepare_view(self.volume, target);
         let before = self.volume.lock().shown_view();
         plan_shown_view(self.volume.holds(), &before, target, cause)
     }

@@ -75,9 +75,9 @@ pub(crate) struct CommitFacts {
     pub(crate) file_reasons: Vec<(FileId, StayReason)>,
     /// The files that are committed together: hard links, and databases with their logs.
     pub(crate) groups: Vec<Vec<FileId>>,
-    pub(crate) is_git_running: bool,
+    pub(crate) is_command_running: bool,
     /// The files that wait for further objects of git, if they have changes.
-    pub(crate) git_objects: HashSet<FileId>,
+    pub(crate) loose_objects: HashSet<FileId>,
 }
 
 /// A demand, with its scope resolved to files.
@@ -153,9 +153,9 @@ pub(crate) struct CommitPlan {
 
 impl CommitPlan {
     /// Returns whether objects of git stay for a later commit.
-    pub(crate) fn leaves_git_objects(&self) -> bool {
+    pub(crate) fn leaves_loose_objects(&self) -> bool {
         let mut reasons = self.staying.values().map(|change| change.reason);
-        reasons.any(|reason| reason == StayReason::GitObjects)
+        reasons.any(|reason| reason == StayReason::LooseObjects)
     }
 
     /// Returns whether a change stays for lack of room on the disk.
@@ -278,11 +278,11 @@ fn list_files<'a>(
             add(StayReason::OtherBranch);
         }
         // In an ordered directory, git's own locks keep other nodes out.
-        if facts.is_git_running && !is_ordered {
-            add(StayReason::GitCommand);
+        if facts.is_command_running && !is_ordered {
+            add(StayReason::RunningCommand);
         }
-        if facts.git_objects.contains(&id) {
-            add(StayReason::GitObjects);
+        if facts.loose_objects.contains(&id) {
+            add(StayReason::LooseObjects);
         }
     };
 

@@ -17,7 +17,7 @@ use super::damaged_edits;
 use super::demand::{CommitDemand, DemandScope};
 use super::holds::{self, HoldCause};
 use super::plan::{CommitBranch, CommitPlan, CommitPurpose, DemandProgress, StayReason};
-use super::repositories::MeetingSides;
+use super::repairs::MeetingSides;
 use super::room;
 use super::show::{CommitAnnouncement, NextView, ViewChange};
 use super::worker::VolumeWorker;
@@ -56,13 +56,13 @@ impl VolumeWorker<'_> {
         }
         self.commit_latest_rules()?;
         if matches!(demand.scope, DemandScope::OrderedDirectories) {
-            let is_git_running = false;
-            return self.commit_branches(demand, &[CommitBranch::Ordered], is_git_running);
+            let is_command_running = false;
+            return self.commit_branches(demand, &[CommitBranch::Ordered], is_command_running);
         }
 
-        let is_git_running = self.volume.git_gate.delays_commit();
+        let is_command_running = self.volume.command_gate.delays_commit();
         // Everything would stay, and a plan at each step of a long command would slow git down.
-        if is_git_running && demand.purpose == CommitPurpose::Background {
+        if is_command_running && demand.purpose == CommitPurpose::Background {
             return Ok(DemandProgress::Met);
         }
         let needs_unseen_writes = matches!(
@@ -82,17 +82,17 @@ impl VolumeWorker<'_> {
         self.volume.expire_previews(Instant::now());
 
         // A plan would cost time for each of these objects, and take none.
-        let gate = &self.volume.git_gate;
-        self.awaits_git_objects = self
+        let gate = &self.volume.command_gate;
+        self.awaits_loose_objects = self
             .volume
             .lock()
-            .has_only_waiting_git_objects(gate, Instant::now());
-        if self.awaits_git_objects && demand.purpose == CommitPurpose::Background {
+            .has_only_waiting_objects(gate, Instant::now());
+        if self.awaits_loose_objects && demand.purpose == CommitPurpose::Background {
             return Ok(DemandProgress::Met);
         }
 
         let branches = [CommitBranch::Ordinary, CommitBranch::Ordered];
-        let progress = self.commit_branches(demand, &branches, is_git_running)?;
+        let progress = self.commit_branches(demand, &branches, is_command_running)?;
         self.prehash.prehash_large_files(self.volume);
         Ok(progress)
     }
@@ -110,7 +110,7 @@ impl VolumeWorker<'_> {
         &mut self,
         demand: &mut CommitDemand,
         branches: &[CommitBranch],
-        is_git_running: bool,
+        is_command_running: bool,
     ) -> VolumeResult<DemandProgress> {
         let mut idle_passes = 0;
         loop {
@@ -121,7 +121,7 @@ impl VolumeWorker<'_> {
                 {
                     continue;
                 }
-                let outcome = self.commit_branch(demand, *branch, is_git_running);
+                let outcome = self.commit_branch(demand, *branch, is_command_running);
                 self.release_databases()?;
                 let outcome = outcome?;
                 all.progress = outcome.progress;
@@ -148,7 +148,7 @@ impl VolumeWorker<'_> {
         &mut self,
         demand: &mut CommitDemand,
         branch: CommitBranch,
-        is_git_running: bool,
+        is_command_running: bool,
     ) -> VolumeResult<BranchOutcome> {
         let volume = self.volume;
         if demand.is_new() {
@@ -163,7 +163,7 @@ impl VolumeWorker<'_> {
                 ..
             } = table;
             waiting.expire(Instant::now(), |ino| uncommitted.is_dirty(*ino));
-            demand.plan_without(volume, table, branch, is_git_running, unread)
+            demand.plan_without(volume, table, branch, is_command_running, unread)
         };
         let mut table = volume.lock();
         let mut plan = plan_on(&mut table, &HashSet::new());
@@ -189,8 +189,8 @@ impl VolumeWorker<'_> {
         let warning = describe_lasting_reason(&table, &plan);
         let batch = commit::take_batch(volume, &mut table, &plan, branch);
         captures.finish(&mut table, &plan);
-        if !plan.leaves_git_objects() {
-            table.git_objects.restart(&plan.held, Instant::now());
+        if !plan.leaves_loose_objects() {
+            table.loose_objects.restart(&plan.held, Instant::now());
         }
         drop(table);
 
@@ -236,7 +236,7 @@ impl VolumeWorker<'_> {
     /// Lets transactions go on, and shows the remote versions of databases and lock files that are no longer in use.
     fn release_databases(&self) -> VolumeResult<()> {
         let mut table = self.volume.lock();
-        let has_closed_lock = table.release_store_locks();
+        let has_closed_lock = table.release_kept_locks();
         if !table.release_databases() && !has_closed_lock {
             return Ok(());
         }

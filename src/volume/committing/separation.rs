@@ -1,7 +1,7 @@
 //! Commits the plans that correct a merge: finds the files to examine, and supplies the files' history and content.
 //!
-//! The plans run in order, and share one commit: [`cellfs_model::merge::separate`], [`cellfs_programs::idle`],
-//! and those of the [files that belong together](super::groups).
+//! The plans run in order, and share one commit: [`SeparationPlan`], [`YieldPlan`], [`PairingPlan`] and the
+//! [repairs](super::repairs).
 //!
 //! Invariant: after a merge, the correction is committed before the inode table moves, so this
 //! node's mounts never show the uncorrected files. Threads: the volume's, without the lock.
@@ -11,23 +11,24 @@ use std::sync::Arc;
 
 use cellfs_base::clock;
 use cellfs_base::id::{FileId, Oid};
-use cellfs_base::stamp::{Dot, Hlc, Stamp};
+use cellfs_base::stamp::{Dot, Stamp};
 use cellfs_model::merge::intent::{IntentContext, TypedBlob};
 use cellfs_model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
 use cellfs_model::merge::similarity::{self, WriteMethod};
 use cellfs_model::merge::trash::TrashNamePlan;
+use cellfs_model::merge::visible::UnifiedDirCache;
 use cellfs_model::record::RecordResult;
-use cellfs_model::record::change::{PENDING_DOT, RecordChange};
+use cellfs_model::record::change::{PENDING_STAMP, RecordChange};
 use cellfs_model::record::commit::{self, RecordCommit, has_seen};
-use cellfs_model::record::model::Record;
-use cellfs_model::record::model::{FileKind, FileLocation, FileVersion};
-use cellfs_programs::idle::{self, YieldChanges, YieldPlan};
-use cellfs_programs::sqlite;
+use cellfs_model::record::model::{FileKind, FileLocation, FileVersion, Record};
+use cellfs_programs::{
+    PAIRING_MESSAGE, PairingPlan, REPAIR_MESSAGE, YieldChanges, YieldPlan, database_name,
+    find_last_work, mark_idle,
+};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::commit::{CommitBatch, WriteBase};
-use super::groups::{MergeCorrection, TornGroups};
-use super::repositories::MeetingSides;
+use super::repairs::MeetingSides;
 use crate::history::ancestry::RecordFinder;
 use crate::history::chain::{self, CommitRequest, DurableCommit, PreparedCommit};
 use crate::history::lease_scope::LeaseResolver;
@@ -38,6 +39,8 @@ use crate::{Volume, VolumeResult};
 
 /// Files are compared by their first bytes up to this length, and longer files by their chunks.
 const COMPARED_BYTES_MAX: u32 = 4 << 20;
+const SEPARATION_MESSAGE: &str = "keep a moved file and the file written at its old name\n";
+const YIELD_MESSAGE: &str = "keep the side that did the work\n";
 
 /// What a merge or a commit leaves to examine.
 #[derive(Debug, Default)]
@@ -165,7 +168,7 @@ impl Volume {
         for written in &batch.written {
             found.contested.insert(written.id);
             if let Some(place) = view.state.name_entry(self.source(view), written.id)? {
-                let name = sqlite::database_name(&place.name).unwrap_or(place.name);
+                let name = database_name(&place.name).unwrap_or(place.name);
                 found.databases.insert((place.parent, name));
             }
             if let WriteBase::Shown(opened) = &written.base {
@@ -221,15 +224,35 @@ impl Volume {
         Ok(plan.into_changes()?)
     }
 
-    /// Returns the view as later plans must see it. The parts that `changes` write have the dot [`PENDING_DOT`] there.
+    /// Plans the moves of the sidecars that stand beside another version of one of `databases`.
+    fn pair_databases(
+        &self,
+        view: &View,
+        databases: BTreeSet<ParentAndName>,
+    ) -> VolumeResult<YieldChanges> {
+        if databases.is_empty() {
+            return Ok(YieldChanges::default());
+        }
+        let (at, evidence) = self.gather_evidence(view);
+        let mut plan = PairingPlan::new(at, evidence);
+        let mut unified = UnifiedDirCache::default();
+        let mut seen = BTreeSet::new();
+        let mut leases = LeaseResolver::new(at, &self.ordered().directories())?;
+        for (dir, name) in databases {
+            let dirs = unified.ids(at.src, at.state, dir)?;
+            if leases.lease_of_directory(dir)?.is_none()
+                && seen.insert((dirs.clone(), name.clone()))
+            {
+                plan.add(&dirs, &name)?;
+            }
+        }
+        Ok(plan.into_changes())
+    }
+
+    /// Returns the view as later plans must see it. The parts that `changes` write have [`PENDING_STAMP`] there.
     fn preview_changes(&self, view: &View, changes: &[RecordChange]) -> VolumeResult<View> {
-        let stamp = Stamp {
-            hlc: Hlc(u64::MAX),
-            branch: PENDING_DOT.branch,
-            seq: PENDING_DOT.seq,
-        };
         let stage = view.new_stage();
-        let mut next = PreparedCommit::checkpoint(view, stamp, 0);
+        let mut next = PreparedCommit::checkpoint(view, PENDING_STAMP, 0);
         if !changes.is_empty() {
             next.apply_to_state(&self.store.commit_context(), view, &stage, changes)?;
         }
@@ -248,26 +271,30 @@ impl Volume {
         meeting: Option<MeetingSides>,
     ) -> VolumeResult<Option<DurableCommit>> {
         let yielded = self.yield_idle_versions(view, &found, &changes)?;
-        let message = if changes.is_empty() {
-            "keep the side that did the work\n"
-        } else {
-            "keep a moved file and the file written at its old name\n"
-        };
         let planned = self.preview_changes(view, &yielded.changes)?;
-        changes.extend(yielded.changes);
-        let mut correction = MergeCorrection {
-            changes,
-            idle_files: yielded.idle_files,
-            message,
-        };
-        let torn = TornGroups {
-            databases: found.databases,
-            repositories: meeting,
-        };
-        self.correct_groups(view, &planned, torn, &mut correction)?;
+        let mut message = SEPARATION_MESSAGE;
+        if changes.is_empty() {
+            let is_pairing = yielded.changes.is_empty();
+            message = if is_pairing {
+                PAIRING_MESSAGE
+            } else {
+                YIELD_MESSAGE
+            };
+        }
+
+        let paired = self.pair_databases(&planned, found.databases)?;
+        changes.extend(yielded.changes.into_iter().chain(paired.changes));
+        let idle_files = [yielded.idle_files, paired.idle_files].concat();
 
         let stage = &*planned.stage;
-        let changes = &correction.changes;
+        if let Some(meeting) = &meeting {
+            let repairs = self.plan_repairs(meeting, view, &changes, stage)?;
+            if !repairs.is_empty() {
+                message = REPAIR_MESSAGE;
+            }
+            changes.extend(repairs);
+        }
+
         // The members that wrote the two files run the separation too.
         if changes.is_empty() || self.require_commits().is_err() {
             return Ok(None);
@@ -278,20 +305,19 @@ impl Volume {
         let request = CommitRequest {
             stamp,
             births,
-            changes,
-            message: correction.message,
+            changes: &changes,
+            message,
         };
         let reach = chain::JournalCoverage::of(table.last_committed.as_ref());
         drop(table);
         let context = self.store.commit_context();
         let mut prepared = chain::prepare_commit(&context, view, stage, &request)?;
-        prepared.keep_commit =
-            idle::mark_idle(stage, prepared.keep_commit, stamp, &correction.idle_files)?;
-        prepared.stores.is_correction = true;
+        prepared.keep_commit = mark_idle(stage, prepared.keep_commit, stamp, &idle_files)?;
+        prepared.evidence.is_correction = true;
         chain::make_durable(&context, view, stage, prepared, reach).map(Some)
     }
 
-    /// See [`idle::find_last_work`].
+    /// See [`find_last_work`].
     pub(super) fn find_last_work(
         &self,
         view: &View,
@@ -300,7 +326,7 @@ impl Volume {
         known: &[Dot],
     ) -> VolumeResult<Option<Dot>> {
         let (at, evidence) = self.gather_evidence(view);
-        Ok(idle::find_last_work(at, evidence, id, version, known)?)
+        Ok(find_last_work(at, evidence, id, version, known)?)
     }
 }
 
@@ -316,7 +342,7 @@ fn is_saved_by_creation(record: &Record) -> bool {
 /// Returns the directory and the name of the database that a sidecar stands beside.
 fn database_of(record: &Record) -> Option<ParentAndName> {
     let place = record.visible_location()?;
-    Some((place.parent, sqlite::database_name(&place.name)?))
+    Some((place.parent, database_name(&place.name)?))
 }
 
 /// Reads history and content for one plan. All lookups share a single walk back from the heads.

@@ -81,8 +81,8 @@ impl Volume {
         // A client whose paths have no changes must not wait for a busy worker.
         let is_committing = table.is_committing_in(&scope);
         let mut demand = CommitDemand::new(purpose, DemandScope::Paths(paths));
-        let is_git_running = false;
-        let plan = demand.plan(self, &table, CommitBranch::Ordinary, is_git_running);
+        let is_command_running = false;
+        let plan = demand.plan(self, &table, CommitBranch::Ordinary, is_command_running);
         let has_other_writes = !is_settled(&table);
         drop(table);
         if is_committing || plan.has_covered_change {

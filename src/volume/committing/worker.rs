@@ -11,6 +11,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::metrics::{OperationLabel, OperationTimer};
 use cellfs_base::sys;
 use cellfs_base::thresholds::Thresholds;
+use cellfs_programs::COMMAND_POLL_INTERVAL;
 use cellfs_storage::git::objects::MemoryStore;
 use cellfs_storage::git::repack::{count_packs, has_many_rewrites, repack};
 
@@ -19,17 +20,16 @@ use super::correction::{FailedCorrections, UncorrectedMerge};
 use super::demand::DemandScope;
 use super::flush_schedule::{self, FLUSH_AFTER};
 use super::mode::CommitMode;
+use super::overtaken::{find_groups_in_use, find_merged_in_use, note_overtaken};
 use super::plan::CommitPurpose;
 use super::prehash::PrehashThread;
 use super::show::{NextView, ViewChange};
-use super::stores::{find_merged_in_use, find_stores_in_use, note_overtaken};
 use crate::error::VolumeError;
 use crate::history::chain::{self, JournalCoverage, PreparedCommit};
 use crate::history::derive;
 use crate::history::view::View;
 use crate::history::writer::CommitWriter;
 use crate::inodes::blobs::{OVERLAY_KEPT, OVERLAYS_KEPT_MAX};
-use crate::inodes::git_gate::COMMAND_POLL_INTERVAL;
 use crate::inodes::inode::InodeNumber;
 use crate::{Volume, VolumeResult, WorkerRequest};
 
@@ -44,7 +44,7 @@ const FLUSH_WHEN_IDLE: Duration = Duration::from_millis(50);
 /// Waiting files whose deadlines are closer than this share a commit.
 const WAITING_FILES_EVERY: Duration = Duration::from_millis(25);
 /// While objects of git wait, their writes do not wake the worker. It looks for other changes so often.
-const GIT_OBJECTS_EVERY: Duration = Duration::from_millis(50);
+const LOOSE_OBJECTS_EVERY: Duration = Duration::from_millis(50);
 /// Packs are counted this often during the commits and merges that can make a repack due.
 const PACK_COUNTS_PER_REPACK: usize = 3;
 /// After committing continuously for this long, the worker switches to fewer and larger commits.
@@ -87,7 +87,7 @@ pub(crate) struct VolumeWorker<'a> {
     /// When a fetch last caused a checkpoint commit, unless this node has committed since.
     pub(crate) last_checkpoint: Option<Instant>,
     /// Whether the last round has found only objects of git that wait for further ones.
-    pub(super) awaits_git_objects: bool,
+    pub(super) awaits_loose_objects: bool,
     /// The branch for the commits of the running job.
     pub(crate) mode: CommitMode,
 }
@@ -120,7 +120,7 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>, last_admitted: Opt
         passthrough_polled_at: Instant::now(),
         prehash: PrehashThread::default(),
         last_checkpoint: None,
-        awaits_git_objects: false,
+        awaits_loose_objects: false,
         mode: CommitMode::default(),
     };
     let mut next: Option<WorkerRequest> = None;
@@ -146,7 +146,7 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>, last_admitted: Opt
         }
         let began = Instant::now();
         let is_idle = matches!(work, Err(RecvTimeoutError::Timeout));
-        if is_idle && !volume.git_gate.is_commit_waiting() || w.is_flush_due() {
+        if is_idle && !volume.command_gate.is_commit_waiting() || w.is_flush_due() {
             // An idle worker wakes every second, and has new entries only the first time.
             if w.is_flush_waiting() {
                 w.sync_admitted();
@@ -171,7 +171,7 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>, last_admitted: Opt
                 }
                 let excess = volume.lock().take_inodes_beyond_budget();
                 volume.mounts.release_inodes(&excess);
-                if volume.git_gate.is_commit_waiting() || w.awaits_git_objects {
+                if volume.command_gate.is_commit_waiting() || w.awaits_loose_objects {
                     // The flag keeps the command's writes from waking the worker each time.
                     volume.work.is_woken.store(true, Ordering::Release);
                 } else {
@@ -328,8 +328,8 @@ impl VolumeWorker<'_> {
         self.merge_committed(ids, true)
     }
 
-    /// `may_commit_stores` allows one further commit first, for the writes to stores that the heads change too.
-    fn merge_committed(&mut self, ids: &[Oid], may_commit_stores: bool) -> VolumeResult<()> {
+    /// `may_commit_groups` allows one further commit first, for the writes to stores that the heads change too.
+    fn merge_committed(&mut self, ids: &[Oid], may_commit_groups: bool) -> VolumeResult<()> {
         let volume = self.volume;
         let base = volume.view();
         if let Some(adopted) = volume.remover.admit_heads(self, ids)? {
@@ -346,7 +346,7 @@ impl VolumeWorker<'_> {
             return Ok(());
         };
         let stores = find_merged_in_use(volume, &base, &view)?;
-        if may_commit_stores && self.commit_stores(&stores) {
+        if may_commit_groups && self.commit_groups(&stores) {
             return self.merge_committed(ids, false);
         }
         chain::log_admission(&context, ids)?;
@@ -384,11 +384,11 @@ impl VolumeWorker<'_> {
 
     /// How long to wait for work.
     fn idle_timeout(&self) -> Duration {
-        if self.volume.git_gate.is_commit_waiting() {
+        if self.volume.command_gate.is_commit_waiting() {
             return COMMAND_POLL_INTERVAL;
         }
-        if self.awaits_git_objects {
-            return GIT_OBJECTS_EVERY;
+        if self.awaits_loose_objects {
+            return LOOSE_OBJECTS_EVERY;
         }
         let shown = self.projected.heads == self.volume.lock().shared_view().heads;
         if self.flush_failed_at.is_some() {
@@ -543,7 +543,7 @@ impl CommitWriter for VolumeWorker<'_> {
         let coverage = JournalCoverage::of(self.volume.lock().last_committed.as_ref());
         let context = self.volume.store.commit_context();
         // A command or a client changes a store under its program just as another node does.
-        let stores = find_stores_in_use(self.volume, base, stage, &new.state)?;
+        let stores = find_groups_in_use(self.volume, base, stage, &new.state)?;
         let durable = chain::make_durable(&context, base, stage, new, coverage)?;
         self.show_commit(durable)?;
         note_overtaken(self.volume, stores);

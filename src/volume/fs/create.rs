@@ -318,7 +318,7 @@ pub(super) fn add_inode(
     table.by_id.insert(id, ino);
     table.uncommitted.touch(ino);
     if open {
-        table.store_writers.note_open(ino);
+        table.open_writers.note_open(ino);
     }
     if kind.has_bytes() {
         table.note_write(ino);

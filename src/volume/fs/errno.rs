@@ -22,7 +22,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::Lease(LeaseRefusal::Unavailable(_)) => libc::EROFS,
         VolumeError::Lease(LeaseRefusal::InUse(_) | LeaseRefusal::FileLocked)
         | VolumeError::BreaksOrder(_)
-        | VolumeError::MixedStore => libc::EBUSY,
+        | VolumeError::Unsettled => libc::EBUSY,
         VolumeError::TooManyLocks => libc::ENOLCK,
         VolumeError::Deadlock => libc::EDEADLK,
         VolumeError::Limit(LimitRefusal::OverQuota(_)) => libc::EDQUOT,

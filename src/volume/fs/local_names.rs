@@ -3,7 +3,7 @@
 //! A name is local if its directory is local, if a local entry has the name already, or if the name
 //! is new and a `.cellfsignore` matches or a local file has just left it.
 //! An editor's swap file and backup follow their document,
-//! the logs of SQLite, LevelDB and DuckDB follow their database, and git's [lock files](super::git_locks) are always local.
+//! the logs of SQLite, LevelDB and DuckDB follow their database, and git's [lock files](super::command_locks) are always local.
 //! Only a save ([`super::local_save`], [`super::shared_save`]) moves an entry to the other side. Any
 //! other operation that would need that fails with `EXDEV`, as between two disks.
 //!
@@ -15,8 +15,7 @@ use std::time::Instant;
 
 use cellfs_base::name::EntryName;
 use cellfs_model::record::model::FileKind;
-use cellfs_programs::sqlite;
-use cellfs_programs::stores::formats::{LogOwner, is_log_directory, owner_of_log};
+use cellfs_programs::{LogOwner, database_name, is_log_directory, owner_of_log};
 use rustix::fs::RenameFlags;
 
 use super::create::NewFolderEntry;
@@ -74,7 +73,7 @@ impl VolumeFs {
             return Ok(Some(name));
         }
         let is_local_file =
-            !class.is_dir() && (self.is_git_lock(at)? || self.is_vacated_local_name(at)?);
+            !class.is_dir() && (self.is_command_lock(at)? || self.is_vacated_local_name(at)?);
         if !is_local_file && !self.volume.ignores(dir, name, class)? {
             return Ok(None);
         }
@@ -97,7 +96,7 @@ impl VolumeFs {
     fn note_vacated_local_name(&self, at: FolderName<'_>) {
         let is_decided = || -> FsResult<bool> {
             Ok(is_local_inode(at.dir)
-                || self.is_git_lock(at)?
+                || self.is_command_lock(at)?
                 || self
                     .volume
                     .ignores(at.dir, at.name, EntryClass::NonDirectory)?
@@ -205,7 +204,7 @@ impl VolumeFs {
     /// Returns whether a new file would be the journal or log of a replicated database. Other nodes
     /// need that file, whatever the patterns say.
     fn is_log_of_shared_database(&self, at: FolderName<'_>) -> FsResult<bool> {
-        let Some(name) = sqlite::database_name(at.name) else {
+        let Some(name) = database_name(at.name) else {
             return Ok(false);
         };
         let database = FolderName::new(at.dir, &name);
@@ -218,7 +217,7 @@ impl VolumeFs {
     }
 
     /// Like [`Self::is_log_of_shared_database`], for the log of a store.
-    fn is_log_of_shared_store(&self, at: FolderName<'_>) -> FsResult<bool> {
+    fn is_log_of_shared_group(&self, at: FolderName<'_>) -> FsResult<bool> {
         let (name, must_be_open) = match owner_of_log(at.name.as_bytes()) {
             Some(LogOwner::Marker(name)) => (name, false),
             Some(LogOwner::OpenFile(name)) => (name, true),
@@ -274,11 +273,11 @@ impl VolumeFs {
             open,
         } = new;
         let is_dir = kind == FileKind::Dir;
-        if self.is_log_of_shared_database(at)? || !is_dir && self.is_log_of_shared_store(at)? {
+        if self.is_log_of_shared_database(at)? || !is_dir && self.is_log_of_shared_group(at)? {
             return Ok(None);
         }
 
-        let database = sqlite::database_name(at.name);
+        let database = database_name(at.name);
         let originals = companion_originals(at.name.as_bytes());
         let originals = originals.chain(database.as_ref().map(EntryName::as_bytes));
         let name = match self.ignored_name(at, EntryClass::from_is_dir(is_dir))? {
@@ -293,7 +292,7 @@ impl VolumeFs {
             return Ok(None);
         }
         if self.replicated_kind(at)?.is_some()
-            && !self.is_foreign_git_lock(at.dir, at.name.as_bytes())?
+            && !self.is_foreign_lock(at.dir, at.name.as_bytes())?
         {
             return Err(VolumeError::Exists);
         }
@@ -314,7 +313,7 @@ impl VolumeFs {
         }
         let number = self.number_for_sharing(&name);
         let create = || self.volume.local().create(&name, &new, number);
-        let stat = self.create_through_git_gate(at, create)?;
+        let stat = self.create_through_gate(at, create)?;
         self.announce_local_change(at, &[]);
         Ok(Some(to_inode_stat(&stat)))
     }
@@ -351,7 +350,7 @@ impl VolumeFs {
         if !is_dir {
             self.note_vacated_local_name(at);
         }
-        self.volume.git_gate.release_lock(at.dir, at.name);
+        self.volume.command_gate.release_lock(at.dir, at.name);
         self.announce_local_change(at, &[removed]);
         self.reveal_hidden_entry(at);
         Ok(true)
@@ -406,7 +405,7 @@ impl VolumeFs {
             None if is_backup || is_trashed() => self.new_local_name(to)?,
             None => {
                 self.save_as_shared(&source, from, to, flags)?;
-                self.volume.git_gate.release_lock(from.dir, from.name);
+                self.volume.command_gate.release_lock(from.dir, from.name);
                 self.reveal_hidden_entry(from);
                 return Ok(true);
             }
@@ -423,7 +422,7 @@ impl VolumeFs {
         if !is_dir {
             self.note_vacated_local_name(from);
         }
-        self.volume.git_gate.release_lock(from.dir, from.name);
+        self.volume.command_gate.release_lock(from.dir, from.name);
         // The local entry hides the replicated file already, so the rename is complete either way.
         if replaced.is_some()
             && let Err(error) = self.table_remove(to, EntryClass::NonDirectory)

@@ -55,7 +55,7 @@ impl VolumeFs {
     ) -> FsResult<Option<WaitReason>> {
         let FolderName { dir, name } = at;
         // The local files of a git directory are locks, and git's other files must not lag behind.
-        if RULE_FILES.contains(&name.as_bytes()) || self.has_git_locks(dir) {
+        if RULE_FILES.contains(&name.as_bytes()) || self.has_command_locks(dir) {
             return Ok(None);
         }
         if self.is_any_local(dir, temporary_originals(name.as_bytes()))? {

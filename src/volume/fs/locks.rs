@@ -10,11 +10,10 @@ use cellfs_base::id::LeaseId;
 use cellfs_base::name::EntryName;
 use cellfs_model::lease::LeaseRefusal;
 use cellfs_model::lease::tenure::LeasePurpose;
-use cellfs_programs::sqlite::SHARED_MEMORY;
+use cellfs_programs::is_shared_memory;
 
 use super::{FolderName, FsResult, VolumeFs};
 use crate::error::VolumeError;
-use crate::inodes::database_table::is_sqlite_lock;
 use crate::inodes::inode::{InodeNumber, ROOT_INO};
 use crate::inodes::locks::{FileLock, LockFamily, LockRelease};
 use crate::ordered::FlushScope;
@@ -85,9 +84,7 @@ impl VolumeFs {
     /// Returns whether SQLite needs to map a file. SQLite uses such a file only under a lock.
     #[must_use]
     pub fn is_shared_memory(&self, ino: InodeNumber) -> bool {
-        self.test_inode(ino, |inode| {
-            inode.shown.name.as_bytes().ends_with(SHARED_MEMORY)
-        })
+        self.test_inode(ino, |inode| is_shared_memory(&inode.shown.name))
     }
 
     /// Returns a guard if a lease can be used without waiting.
@@ -340,7 +337,7 @@ impl VolumeFs {
             && !open_databases::reclaim_name(&self.volume, &mut table, ino)?
         {
             return Err(VolumeError::Stale);
-        } else if is_sqlite_lock(&lock)
+        } else if lock.is_on_database()
             && open_databases::must_catch_up(&self.volume, &mut table, ino, attempt.has_caught_up)?
         {
             attempt.has_caught_up = true;

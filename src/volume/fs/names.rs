@@ -80,7 +80,7 @@ impl VolumeFs {
         }
         match self.table_remove(at, expected) {
             Err(VolumeError::NotEmpty) => {
-                self.remove_foreign_git_locks(at)?;
+                self.remove_foreign_locks(at)?;
                 self.table_remove(at, expected)
             }
             done => done,

@@ -8,6 +8,7 @@ use cellfs_base::id::FileId;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::{SIGNATURE_BYTES, is_written_at_random};
 
 use super::data::PreparedOverlay;
 use super::{FsResult, VolumeFs, xattr};
@@ -18,11 +19,10 @@ use crate::committing::room;
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
-use crate::inodes::mixed_stores;
 use crate::inodes::overlay_file::OverlayFile;
+use crate::inodes::unsettled;
 use crate::large::hashing::BRIEF_PAUSE;
 use crate::large::in_place::in_place_bytes_min;
-use crate::large::write_routes;
 use crate::receiving::open_databases;
 
 /// Readers use passthrough above this file size. For smaller files the page cache is just as fast.
@@ -66,9 +66,9 @@ impl VolumeFs {
     /// Fails if a file is data of an unsettled store, which no program may open.
     ///
     /// # Errors
-    /// Fails with `MixedStore`.
+    /// Fails with `Unsettled`.
     pub fn require_unmixed(&self, ino: InodeNumber) -> FsResult<()> {
-        mixed_stores::require_unmixed(&self.volume, ino)
+        unsettled::require_unmixed(&self.volume, ino)
     }
 
     /// Implements [`VolumeFs::open_with_access`] for the inode table.
@@ -277,8 +277,8 @@ impl VolumeFs {
         {
             return false;
         }
-        let header = self.volume.read(data, 0, write_routes::HEADER_BYTES);
-        header.is_ok_and(|header| !write_routes::is_written_at_random(name.as_bytes(), &header))
+        let header = self.volume.read(data, 0, SIGNATURE_BYTES);
+        header.is_ok_and(|header| !is_written_at_random(name.as_bytes(), &header))
     }
 
     /// A write must clear set-id bits and capabilities, and stay within a quota.
@@ -508,7 +508,7 @@ fn count_open(
     write: bool,
 ) -> Result<&VolumeInode, VolumeError> {
     if write {
-        table.store_writers.note_open(ino);
+        table.open_writers.note_open(ino);
     }
     table.inodes.note_use(ino);
     let i = table.inode_mut(ino)?;

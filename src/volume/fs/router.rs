@@ -117,7 +117,7 @@ impl VolumeFs {
             }
             Local => self.local_lookup(dir, name),
             Table => match self.local_lookup(dir, name)? {
-                None if self.is_foreign_git_lock(dir, name)? => Ok(None),
+                None if self.is_foreign_lock(dir, name)? => Ok(None),
                 None => {
                     let Some(stored) = self.own_trash().to_stored(dir, name)? else {
                         return Ok(None);
@@ -201,7 +201,7 @@ impl VolumeFs {
         entries.retain(|entry| {
             let name = entry.name.as_bytes();
             !snapshot_dir::is_snapshot_dir_name(dir, name)
-                && !self.is_foreign_git_lock(dir, name).unwrap_or(false)
+                && !self.is_foreign_lock(dir, name).unwrap_or(false)
         });
         self.own_trash().rename_in(dir, &mut entries)?;
         self.add_local_entries(dir, &mut entries)?;

@@ -15,8 +15,8 @@ use rustix::fs::RenameFlags;
 
 use super::create::{add_inode, new_entry};
 use super::errno::busy;
-use super::git_index::IndexSave;
 use super::local_files::to_inode_stat;
+use super::local_index::IndexSave;
 use super::patches::{initial_fields, set_fields, write_bytes};
 use super::{FolderName, FsResult, RenameMode, VolumeFs, acl, stale_entry};
 use crate::error::VolumeError;

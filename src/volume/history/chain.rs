@@ -23,6 +23,7 @@ use cellfs_model::record::commit::UnrecordedCommit;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordStore, commit as record_commit};
+use cellfs_programs::GroupEvidence;
 use cellfs_storage::chunk::{manifest, pointer};
 use cellfs_storage::git::batch::{BatchedObject, ObjectBatch, ObjectForm};
 use cellfs_storage::git::closure;
@@ -31,9 +32,8 @@ use cellfs_storage::git::objects::{
     GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore, id_of,
 };
 
-use super::derive;
-use super::stores::{self, StoreEvidence};
 use super::view::{HeadInfo, View};
+use super::{derive, unsettled};
 use crate::history::ancestry::HeadAncestry;
 use crate::journal::{HeadRecord, JournalEntry};
 use crate::{AuthorIdentity, VolumeResult};
@@ -142,7 +142,7 @@ pub struct PreparedCommit {
     new_blobs: Vec<Oid>,
     /// The merge rules, or `None` for a commit without parents.
     pub rules: Option<MergeRules>,
-    pub(crate) stores: StoreEvidence,
+    pub(crate) evidence: GroupEvidence,
 }
 
 impl PreparedCommit {
@@ -161,7 +161,7 @@ impl PreparedCommit {
             keep_commit: None,
             new_blobs: Vec::new(),
             rules: view.rules(),
-            stores: StoreEvidence::default(),
+            evidence: GroupEvidence::default(),
         }
     }
 
@@ -362,7 +362,7 @@ pub fn make_durable(
             .all(|(branch, seq)| *branch != s.stamp.branch || *seq < s.stamp.seq),
         "no two commits have one dot"
     );
-    stores::update_note(context, base, stage, &mut s)?;
+    unsettled::update_note(context, base, stage, &mut s)?;
     let own = [(s.stamp.branch, s.stamp.seq)];
     let known = base.heads.iter().map(|h| h.seen.as_slice());
     let seen = record_commit::join_seen(known.chain([own.as_slice()]));

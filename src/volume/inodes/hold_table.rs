@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_model::record::model::{FileVersion, LwwRegister, Record, TypedBlob};
-use cellfs_programs::groups::FileGroup;
+use cellfs_programs::FileGroup;
 use serde::{Deserialize, Serialize};
 
 use super::inode_table::InodeTable;

@@ -1,4 +1,4 @@
-//! The bytes that this node shows for git's index, in place of the stored ones; see `crate::git_index`.
+//! The bytes that this node shows for git's index, in place of the stored ones; see `crate::local_index`.
 //!
 //! Invariant: the bytes of an inode are decided before its first open, so the kernel's pages are never outdated.
 //! Threads: any, under the lock of the inode table.

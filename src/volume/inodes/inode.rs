@@ -15,8 +15,7 @@ use super::overlay_file::OverlayFile;
 use super::preview_table::FilePreview;
 use crate::journal::JournalPatch;
 
-/// An inode number as seen by the kernel. Never reused while the node runs.
-pub type InodeNumber = u64;
+pub use cellfs_base::id::InodeNumber;
 
 /// The root directory's number, fixed by FUSE.
 pub const ROOT_INO: InodeNumber = 1;

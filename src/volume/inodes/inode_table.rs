@@ -108,7 +108,7 @@ pub struct InodeTable {
     pub view: View,
     pub(crate) holds: HoldTable,
     pub(crate) late_commits: LateCommits,
-    pub(super) mixed_stores: super::mixed_stores::MixedStoreCache,
+    pub(super) unsettled: super::unsettled::UnsettledCache,
     /// Inodes by number.
     pub inodes: InodeMap,
     /// The inode for a file id, while the inode is bound or can be rebound.
@@ -144,10 +144,10 @@ pub struct InodeTable {
     pub(crate) previews: PreviewTable,
     /// The locks of programs.
     pub locks: super::locks::LockTable,
-    pub(crate) databases: super::database_table::DatabaseTable,
+    pub(crate) databases: cellfs_programs::DatabaseTable,
     pub(crate) ordered: super::ordering::OrderedState,
-    pub(crate) store_writers: super::store_writers::StoreWriters,
-    pub(crate) git_objects: super::git_objects::GitObjectBatch,
+    pub(crate) open_writers: super::open_writers::OpenWriters,
+    pub(crate) loose_objects: super::loose_objects::LooseObjectBatch,
 }
 
 /// Start of the sequentially allocated inode numbers. Lower numbers are hashes.
@@ -167,7 +167,7 @@ impl InodeTable {
             view,
             holds: HoldTable::default(),
             late_commits: LateCommits::default(),
-            mixed_stores: Default::default(),
+            unsettled: Default::default(),
             inodes: InodeMap::default(),
             by_id: HashMap::new(),
             uncommitted: UncommittedWrites::default(),
@@ -191,8 +191,8 @@ impl InodeTable {
             locks: Default::default(),
             databases: Default::default(),
             ordered: Default::default(),
-            store_writers: Default::default(),
-            git_objects: Default::default(),
+            open_writers: Default::default(),
+            loose_objects: Default::default(),
         };
         table.inodes.insert(ROOT_INO, root_inode());
         table.by_id.insert(FileId::ROOT, ROOT_INO);

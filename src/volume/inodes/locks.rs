@@ -6,11 +6,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use cellfs_base::id::FileId;
-use cellfs_base::id::LeaseId;
+use cellfs_base::id::{FileId, LeaseId};
 use cellfs_model::merge::visible::EntryRole;
 use cellfs_model::record::model::FileKind;
-use cellfs_programs::sqlite::SHARED_MEMORY;
+use cellfs_programs::is_shared_memory;
 
 use super::inode::{InodeNumber, VolumeInode};
 use super::inode_table::InodeTable;
@@ -171,8 +170,7 @@ impl InodeTable {
                     .is_some_and(|(a, b)| are_versions(a, b))
         };
         // Each mount maps a separate copy of SQLite's shared memory, so only one mount may use the file.
-        let is_mapped =
-            inode.is_some_and(|inode| inode.shown.name.as_bytes().ends_with(SHARED_MEMORY));
+        let is_mapped = inode.is_some_and(|inode| is_shared_memory(&inode.shown.name));
         let inodes = std::iter::once(ino).chain(others.into_iter().filter(is_version));
         inodes
             .flat_map(|ino| self.locks.on(ino))

@@ -10,7 +10,7 @@ use cellfs_base::name::EntryName;
 use cellfs_model::merge::visible::{self, EntryRole, VersionRef, VisibleEntry};
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::model::FileKind;
-use cellfs_programs::git::index_stat::INDEX_NAME;
+use cellfs_programs::INDEX_NAME;
 use cellfs_storage::chunk::manifest;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 

@@ -2,7 +2,7 @@
 
 use bstr::ByteSlice;
 use cellfs_base::path::VolumePath;
-use cellfs_programs::sqlite::database_name;
+use cellfs_programs::database_name;
 
 /// The prefix and suffix that editors put around a document's name for a backup, a lock, an undo
 /// history or unsaved changes.

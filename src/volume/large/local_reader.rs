@@ -1,7 +1,7 @@
 //! Lets the model read the parts of large files that are on this node's disk. Threads: any.
 
 use cellfs_base::id::Oid;
-use cellfs_programs::git::directory::StoredContentReader;
+use cellfs_programs::StoredContentReader;
 use cellfs_storage::chunk::Sha256;
 
 use super::LargeFiles;

@@ -16,7 +16,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::{calendar, clock, durable};
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::model::FileKind;
-use cellfs_programs::sqlite;
+use cellfs_programs::related_names;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use crate::committing::demand::DemandScope;
@@ -81,7 +81,7 @@ fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<Pa
         paths.insert(change.path.clone());
         // A database is of no use without its journal, nor the journal without the database.
         let mut names = change.path.names();
-        let related = names.pop().map(|name| sqlite::related_names(&name));
+        let related = names.pop().map(|name| related_names(&name));
         paths.extend(
             related
                 .iter()

@@ -14,7 +14,7 @@ use cellfs_base::id::Oid;
 use cellfs_model::merge::similarity::is_text;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::model::FileKind;
-use cellfs_programs::git::layout::needs_new_inode;
+use cellfs_programs::needs_new_inode;
 use cellfs_storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 

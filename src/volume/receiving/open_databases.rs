@@ -15,88 +15,39 @@ use cellfs_base::name::EntryName;
 use cellfs_model::merge::diff::ChangedName;
 use cellfs_model::merge::visible::{self, EntryRole, VisibleEntry};
 use cellfs_model::record::model::FileKind;
-use cellfs_programs::sqlite::{DATABASE_MAGIC, SHARED_MEMORY, database_name, sidecar_names};
+use cellfs_programs::{
+    CatchUpStage, CounterMask, DatabaseHeader, DatabaseProgress, OpenDatabase, database_name,
+    is_shared_memory, sidecar_names,
+};
 
 use crate::error::VolumeError;
 use crate::history::view::View;
-use crate::inodes::database_table::{
-    CachedVersions, CatchUpStage, CounterMask, DatabaseProgress, OpenDatabase,
-};
 use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;
 use crate::{Volume, VolumeResult};
 
-/// Every database consists of pages of a multiple of this size.
-const PAGE_BYTES_MIN: u64 = 512;
-const HEADER_BYTES: u32 = 40;
-
-/// The start of a file that may be a database, according to SQLite's file format.
-#[derive(Debug)]
-struct DatabaseHeader(Vec<u8>);
-
-impl DatabaseHeader {
-    /// Reads the header without waiting for other nodes. Content that has no whole pages gets an empty header.
-    fn read(volume: &Volume, data: &InodeContent) -> VolumeResult<Self> {
-        if data.is_empty() || !data.len().is_multiple_of(PAGE_BYTES_MIN) {
-            return Ok(Self(Vec::new()));
-        }
-        volume.read(data, 0, HEADER_BYTES).map(Self)
-    }
-
-    /// Returns false for other files, and for an encrypted database.
-    fn has_magic(&self) -> bool {
-        self.0.starts_with(DATABASE_MAGIC)
-    }
-
-    fn is_in_wal_mode(&self) -> bool {
-        self.has_magic() && self.0.get(18) == Some(&2)
-    }
-
-    /// Returns whether programs may read the header with a [`CounterMask`]. An extension that reserves bytes of each page
-    /// may keep a checksum there, and a write-ahead log has headers of its own.
-    fn can_be_masked(&self) -> bool {
-        self.has_magic() && !self.is_in_wal_mode() && self.0.get(20) == Some(&0)
-    }
-
-    /// Returns the bytes that SQLite compares before it trusts its cache. They start with the change counter.
-    fn file_version(&self) -> &[u8] {
-        self.0.get(24..).unwrap_or_default()
-    }
-
-    /// Returns the change counter.
-    fn counter(&self) -> u32 {
-        let bytes = self.file_version().first_chunk().copied();
-        u32::from_be_bytes(bytes.unwrap_or_default())
-    }
-
-    /// Returns whether every connection notices the change from `old`. A writer that keeps its lock counts only its first
-    /// transaction, and concurrent writers count alike. A connection that mixed their pages would damage the database.
-    fn is_noticed_after(&self, old: &Self, cached: CachedVersions) -> bool {
-        if self.has_magic() {
-            !cached.may_include(self.counter())
-        } else {
-            !self.0.is_empty() && self.file_version() != old.file_version()
-        }
-    }
+/// Reads the header without waiting for other nodes.
+fn read_header(volume: &Volume, data: &InodeContent) -> VolumeResult<DatabaseHeader> {
+    DatabaseHeader::read(data.len(), |len| volume.read(data, 0, len))
 }
 
 fn is_database(volume: &Volume, inode: &VolumeInode) -> bool {
     inode.kind == FileKind::File
         && inode.lease.is_none()
-        && DatabaseHeader::read(volume, &inode.data).is_ok_and(|header| header.has_magic())
+        && read_header(volume, &inode.data).is_ok_and(|header| header.has_magic())
 }
 
 /// Returns false for a database in rollback mode, because the backing file of an open inode cannot be exchanged. Call
 /// without the lock. A writer waits for absent content, as passthrough would.
 pub(crate) fn may_pass_through(volume: &Volume, data: &InodeContent, is_writer: bool) -> bool {
-    let read = || DatabaseHeader::read(volume, data);
+    let read = || read_header(volume, data);
     let header = if is_writer {
         volume.large.retry_with_fetch(read)
     } else {
         read()
     };
-    !header.is_ok_and(|header| header.has_magic() && !header.is_in_wal_mode())
+    !header.is_ok_and(|header| header.has_magic() && !header.keeps_lock())
 }
 
 /// Refuses to open a database or a log that has just been replaced, and so would not match the other files. The kernel
@@ -141,9 +92,7 @@ fn find_mask_after_restart(
         table.is_dirty(ino) || table.locks.on(ino).iter().any(|lock| lock.is_exclusive);
     if is_written
         || inode.passthrough.is_some()
-        || !DatabaseHeader::read(volume, &inode.data)
-            .ok()?
-            .can_be_masked()
+        || !read_header(volume, &inode.data).ok()?.can_be_masked()
     {
         return None;
     }
@@ -270,8 +219,7 @@ fn find_next_version(
 /// Returns whether the view has a journal that SQLite would roll back. A journal that starts with a zero has ended.
 fn has_hot_journal(volume: &Volume, table: &InodeTable, ino: InodeNumber) -> VolumeResult<bool> {
     for (dir, database) in table.inode(ino)?.places() {
-        for name in sidecar_names(database).filter(|name| !name.as_bytes().ends_with(SHARED_MEMORY))
-        {
+        for name in sidecar_names(database).filter(|name| !is_shared_memory(&name)) {
             if let Some(log) = entry_in_view(volume, table, dir, &name)? {
                 let start = volume.read(&table.data_of(volume.cx(), &log)?, 0, 1);
                 if !start.is_ok_and(|start| start.iter().all(|byte| *byte == 0)) {
@@ -320,17 +268,17 @@ fn follow_database(
         return Ok(false);
     };
     let inode = table.inode(ino)?;
-    let Ok(old) = DatabaseHeader::read(volume, &inode.data) else {
+    let Ok(old) = read_header(volume, &inode.data) else {
         return Ok(false);
     };
     if inode.passthrough.is_some() {
         update_progress(table, ino, |progress| {
-            progress.is_held = old.is_in_wal_mode();
+            progress.is_held = old.keeps_lock();
         });
         return Ok(false);
     }
     let data = table.data_of(volume.cx(), &next)?;
-    let new = match DatabaseHeader::read(volume, &data) {
+    let new = match read_header(volume, &data) {
         Ok(new) => new,
         Err(error) => {
             let is_absent = matches!(error, VolumeError::ContentMissing { .. });
@@ -346,7 +294,7 @@ fn follow_database(
         None => progress.cached,
     };
     // A connection in WAL mode that holds no lock has cached nothing.
-    let is_noticed = old.is_in_wal_mode() || new.is_noticed_after(&old, cached);
+    let is_noticed = old.keeps_lock() || new.is_noticed_after(&old, cached);
     // A program whose rows have gone to a conflict copy had better fail than go on without them.
     if !is_noticed && (!new.can_be_masked() || has_lost_conflict(volume, table, inode)?) {
         return Ok(false);
@@ -482,7 +430,7 @@ fn show_next_version(volume: &Volume, ino: InodeNumber) -> VolumeResult<()> {
     if let Some(data) = data.transpose()? {
         volume
             .large
-            .retry_with_fetch(|| DatabaseHeader::read(volume, &data))?;
+            .retry_with_fetch(|| read_header(volume, &data))?;
     }
 
     volume.run_on_worker(|worker| {

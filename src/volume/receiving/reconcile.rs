@@ -17,7 +17,7 @@ use crate::history::view::View;
 use crate::inodes::inode::{ChildEntry, InodeNumber, ROOT_INO};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;
-use crate::receiving::{open_databases, refresh, store_locks};
+use crate::receiving::{kept_locks, open_databases, refresh};
 use crate::{Volume, VolumeResult};
 
 /// Where the difference between two views comes from.
@@ -177,8 +177,8 @@ impl Volume {
             table.stale.extend([(dir, name.clone()), (dir, database)]);
             return Ok(None);
         }
-        if let Some(lock) = store_locks::find_kept_lock(self, table, dir, name, now)? {
-            table.store_writers.kept_locks.insert(lock);
+        if let Some(lock) = kept_locks::find_kept_lock(self, table, dir, name, now)? {
+            table.open_writers.kept_locks.insert(lock);
             table.stale.insert((dir, name.clone()));
             return Ok(None);
         }

@@ -8,7 +8,7 @@ use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_model::merge::visible::VisibleEntry;
 use cellfs_model::record::model::FileKind;
-use cellfs_programs::git::layout::needs_new_inode;
+use cellfs_programs::needs_new_inode;
 
 use crate::history::paths::{names_from_root, place_in_state};
 use crate::history::view::View;

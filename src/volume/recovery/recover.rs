@@ -7,8 +7,8 @@
 mod databases;
 mod proposals;
 mod recovered_file;
-mod super_journals;
 pub(crate) mod temporary;
+mod unfinished_logs;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -135,7 +135,7 @@ pub fn replay(
     };
     while let Some(mut batch) = tail.next_batch(counters, wall_ms) {
         batch.held = ordered.leases.keys().copied().collect();
-        super_journals::detach_journals(context, &done.view, found.local, &mut batch)?;
+        unfinished_logs::detach_journals(context, &done.view, found.local, &mut batch)?;
         databases::repeat_databases(context, &done.view, &mut batch)?;
         let made = commit::write_batch(context, &done.view, &batch, keep, &|_| Ok(()))?;
         counters.consume_stamp(batch.stamp);

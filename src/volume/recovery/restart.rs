@@ -27,6 +27,7 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::io_error::if_present;
 use cellfs_base::name::EntryName;
 use cellfs_model::record::model::{FileKind, oid_bytes};
+use cellfs_programs::HandedDatabase;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -35,7 +36,6 @@ use super::recover::restore_objects;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::inodes::arrivals::ArrivalMarks;
-use crate::inodes::database_table::HandedDatabase;
 use crate::inodes::forgotten::ForgottenInode;
 use crate::inodes::index_form::{IndexForm, LocalIndex};
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
@@ -143,7 +143,7 @@ impl Volume {
     pub fn freeze(&self) -> VolumeResult<FrozenVolume> {
         // The files of a restart may use the room that the node holds back.
         self.make_room();
-        self.git_indexes().record_accepted_versions();
+        self.local_indexes().record_accepted_versions();
         self.local.save_for_restart()?;
         let (thaws, frozen) = sync_channel::<()>(0);
         self.work
@@ -311,7 +311,7 @@ impl Volume {
         let form = match index.local {
             Some((bytes, mtime)) => {
                 let content = self
-                    .git_indexes()
+                    .local_indexes()
                     .hold_index_bytes(bytes, mtime.unwrap_or(0))?;
                 IndexForm::Local(Box::new(LocalIndex { content, mtime }))
             }
@@ -332,7 +332,7 @@ impl Volume {
 impl VolumeWorker<'_> {
     fn freeze(&mut self, result_tx: &SyncSender<VolumeResult<()>>, frozen: &Receiver<()>) {
         let done = self
-            .commit_overtaken_stores()
+            .commit_overtaken_groups()
             .and_then(|()| self.commit_for_exit())
             .and_then(|()| self.end_loans_of_open_files())
             .and_then(|()| self.write_table());
@@ -395,8 +395,10 @@ impl VolumeWorker<'_> {
             next_overlay_number: v.overlay_counter.load(Ordering::Relaxed),
             arrivals: table.hand_over_arrivals(),
             earlier_commits: table.hand_over_commits(),
-            databases: table.databases.hand_over(&table.locks),
-            kept_locks: table.store_writers.kept_locks.clone(),
+            databases: table
+                .databases
+                .hand_over(|ino| table.locks.on(ino).iter().any(|lock| lock.is_on_database())),
+            kept_locks: table.open_writers.kept_locks.clone(),
             unsent,
             inodes: table.inodes.values().count(),
         };
@@ -433,7 +435,7 @@ impl InodeTable {
                 self.previews.insert(preview.clone(), i.ino, Instant::now());
             }
             if i.writers > 0 {
-                self.store_writers.note_open(i.ino);
+                self.open_writers.note_open(i.ino);
             }
             self.inodes.insert(i.ino, i);
         }
@@ -443,7 +445,7 @@ impl InodeTable {
         self.take_over_arrivals(head.arrivals);
         self.earlier_commits = head.earlier_commits;
         self.databases.take_over(head.databases);
-        self.store_writers.kept_locks = head.kept_locks;
+        self.open_writers.kept_locks = head.kept_locks;
         self.next_ino = head.next_ino;
     }
 

@@ -21,7 +21,7 @@ use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::tree_difference::walk_difference;
 use cellfs_model::record::{RecordResult, RecordStore, git_commit, trie};
-use cellfs_programs::sqlite::{SHARED_MEMORY, sidecar_names};
+use cellfs_programs::{is_shared_memory, sidecar_names};
 use cellfs_storage::chunk::pointer::parse_pointer;
 use cellfs_storage::git::closure::peeled_commit;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
@@ -60,7 +60,7 @@ pub(super) fn logs_of(path: &VolumePath) -> Vec<VolumePath> {
     let database = names.pop();
     let dir = VolumePath::from_names(&names);
     let sidecars = database.iter().flat_map(sidecar_names);
-    let logs = sidecars.filter(|name| !name.as_bytes().ends_with(SHARED_MEMORY));
+    let logs = sidecars.filter(|name| !is_shared_memory(&name));
     logs.map(|name| dir.join(&name)).collect()
 }
 

@@ -1,8 +1,12 @@
 //! Warns of the stores that two sides have changed, and of those that are partly local. Blocks.
 
-use cellfs_volume::Volume;
-use cellfs_volume::committing::stores::find_local_data;
+use std::collections::BTreeMap;
+
+use cellfs_base::path::VolumePath;
+use cellfs_model::merge::intent::IntentContext;
+use cellfs_programs::stores::finder::{StoreFinder, StorePlace};
 use cellfs_volume::fs::history_tip;
+use cellfs_volume::{Volume, VolumeResult};
 
 use super::VolumeService;
 
@@ -51,4 +55,27 @@ impl VolumeService {
         }));
         warnings
     }
+}
+
+/// Lists the replicated stores of which some data is local, each with one such path.
+fn find_local_data(volume: &Volume) -> VolumeResult<Vec<(VolumePath, StorePlace)>> {
+    let view = volume.view();
+    let src = volume.source(&view);
+    let state = &view.state;
+    let mut finder = StoreFinder::new(IntentContext { src, state });
+    let mut found = BTreeMap::new();
+    for path in volume
+        .local_entries()?
+        .into_iter()
+        .filter_map(|entry| entry.path)
+    {
+        // A store whose own file is local is not replicated at all.
+        let store = finder.store_of(&path)?.filter(|store| store.path != path);
+        if let Some(store) = store.filter(|store| store.has_data_at(&path))
+            && finder.has_data(&store)?
+        {
+            found.entry(store.path.clone()).or_insert((path, store));
+        }
+    }
+    Ok(found.into_values().collect())
 }

@@ -57,7 +57,7 @@ pub(crate) fn take_batch(
         idle_databases: databases.idle,
         detached: false,
         leases,
-        stores: table.gather_store_evidence(),
+        evidence: table.gather_group_evidence(),
     };
     let view = table.view.clone();
     let sight = IntentContext {

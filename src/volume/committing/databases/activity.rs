@@ -8,29 +8,19 @@
 //! table.
 
 use cellfs_base::name::EntryName;
-use cellfs_programs::sqlite::{SHARED_MEMORY, database_name};
+use cellfs_programs::{
+    CHECKPOINT_BYTE, DatabaseActivity, OpenDatabase, RESERVED_BYTE, database_name, is_shared_memory,
+};
 
 use super::logs::DatabaseLog;
-use crate::inodes::database_table::{CounterMask, DatabaseActivity, OpenDatabase};
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
-use crate::inodes::locks::{FileLock, LockFamily};
-
-/// The byte of a database that SQLite locks before it writes a rollback journal.
-const RESERVED_BYTE: u64 = 0x4000_0001;
-/// The first byte of the range that SQLite locks exclusively before it writes a database.
-pub(super) const EXCLUSIVE_BYTE: u64 = 0x4000_0002;
-/// The byte of the shared memory that SQLite locks during a checkpoint.
-const CHECKPOINT_BYTE: u64 = 121;
-
-pub(super) fn locks_exclusively(lock: &FileLock, byte: u64) -> bool {
-    lock.is_exclusive && lock.family == LockFamily::Range && (lock.start..=lock.end).contains(&byte)
-}
+use crate::inodes::locks::FileLock;
 
 impl InodeTable {
     pub(super) fn is_byte_locked(&self, ino: InodeNumber, byte: u64) -> bool {
         let mut locks = self.locks.on(ino).iter();
-        locks.any(|lock| locks_exclusively(lock, byte))
+        locks.any(|lock| lock.excludes_from(byte))
     }
 
     /// Notes a lock on a database.
@@ -44,7 +34,7 @@ impl InodeTable {
                 .is_some_and(|inode| inode.passthrough.is_some());
         if lock.is_exclusive {
             self.update_activity(ino, |activity, has_log| {
-                activity.has_work |= is_unobserved && locks_exclusively(lock, RESERVED_BYTE);
+                activity.has_work |= is_unobserved && lock.excludes_from(RESERVED_BYTE);
                 activity.applies_log |= has_log;
             });
         }
@@ -57,8 +47,8 @@ impl InodeTable {
         name: &EntryName,
         lock: &FileLock,
     ) {
-        if locks_exclusively(lock, CHECKPOINT_BYTE)
-            && name.as_bytes().ends_with(SHARED_MEMORY)
+        if lock.excludes_from(CHECKPOINT_BYTE)
+            && is_shared_memory(name)
             && let Some(ino) = database_name(name).and_then(|name| self.bound_inode(dir, &name))
         {
             self.update_activity(ino, |activity, has_log| activity.applies_log |= has_log);
@@ -78,18 +68,8 @@ impl InodeTable {
             });
         let is_logged = is_from_log || log.is_some_and(DatabaseLog::is_live);
 
-        let Some(database) = self.databases.open.get_mut(&ino) else {
-            return;
-        };
-        database.activity.has_work |= !is_from_log;
-        database.has_unlogged_writes |= !is_logged;
-        if database.progress.mask.is_some() && CounterMask::is_overwritten_at(at) {
-            if is_from_log {
-                // A rollback brings counters back that still need the mask, and the kernel has cached them without it.
-                database.progress.has_old_pages = true;
-            } else {
-                database.progress.mask = None;
-            }
+        if let Some(database) = self.databases.open.get_mut(&ino) {
+            database.note_write(at, is_from_log, is_logged);
         }
     }
 

@@ -3,12 +3,11 @@
 //! Only content that a program has written on this node is read, so nothing here waits for the store or for other nodes.
 //! Threads: any, under the lock of the inode table.
 
-use cellfs_programs::sqlite::{
-    JOURNAL, JOURNAL_HEADER_BYTES, JOURNAL_MAGIC, SHARED_MEMORY, has_journal_ended,
+use cellfs_programs::{
+    JOURNAL, JOURNAL_HEADER_BYTES, JOURNAL_MAGIC, OpenDatabase, has_journal_ended, is_shared_memory,
 };
 
 use crate::inodes::blobs::{copy_range, read_at};
-use crate::inodes::database_table::OpenDatabase;
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 
@@ -60,7 +59,7 @@ impl DatabaseLog<'_> {
     }
 
     /// Returns whether the log belongs to a transaction on several databases that is being committed.
-    pub(super) fn names_super_journal(self) -> bool {
+    pub(super) fn spans_databases(self) -> bool {
         let read_mark = || self.read(self.inode.data.len().checked_sub(8)?, 8);
         self.is_journal() && self.is_live() && read_mark().is_some_and(|mark| mark == JOURNAL_MAGIC)
     }
@@ -80,7 +79,6 @@ impl InodeTable {
     pub(super) fn log_at(&self, sidecar: InodeNumber) -> Option<DatabaseLog<'_>> {
         let inode = self.inodes.get(&sidecar)?;
         let is_dirty = self.is_dirty(sidecar);
-        (!inode.shown.name.as_bytes().ends_with(SHARED_MEMORY))
-            .then_some(DatabaseLog { inode, is_dirty })
+        (!is_shared_memory(&inode.shown.name)).then_some(DatabaseLog { inode, is_dirty })
     }
 }

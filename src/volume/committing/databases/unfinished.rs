@@ -4,9 +4,9 @@
 //! if the journal names a super-journal: the name is an absolute path, and SQLite discards a journal whose super-journal
 //! it does not find. Threads: any, under the lock of the inode table.
 
-use super::activity::{EXCLUSIVE_BYTE, locks_exclusively};
+use cellfs_programs::{EXCLUSIVE_BYTE, OpenDatabase};
+
 use crate::committing::plan::StayReason;
-use crate::inodes::database_table::OpenDatabase;
 use crate::inodes::inode::{InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::locks::FileLock;
@@ -15,11 +15,11 @@ impl InodeTable {
     /// Notes a lock that lets a program write pages. SQLite takes that lock on all attached databases of a transaction
     /// before it finishes the first.
     pub(super) fn note_exclusive_lock(&mut self, ino: InodeNumber, lock: &FileLock) {
-        if !locks_exclusively(lock, EXCLUSIVE_BYTE) {
+        if !lock.excludes_from(EXCLUSIVE_BYTE) {
             return;
         }
         let is_same_writer =
-            |held: &FileLock| held.owner == lock.owner && locks_exclusively(held, EXCLUSIVE_BYTE);
+            |held: &FileLock| held.owner == lock.owner && held.excludes_from(EXCLUSIVE_BYTE);
         let mut partners = Vec::new();
         for (other, database) in &mut self.databases.open {
             if *other != ino && self.locks.on(*other).iter().any(is_same_writer) {
@@ -40,8 +40,8 @@ impl InodeTable {
         database: &OpenDatabase,
     ) -> Option<StayReason> {
         let logs = || self.logs_of(main.ino, database);
-        if logs().any(|log| log.is_dirty && log.names_super_journal()) {
-            return Some(StayReason::SuperJournal);
+        if logs().any(|log| log.is_dirty && log.spans_databases()) {
+            return Some(StayReason::AttachedTransaction);
         }
 
         // The node cannot tell which journal a write that has bypassed it had, but SQLite keeps the file while it locks.

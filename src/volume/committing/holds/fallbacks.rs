@@ -17,14 +17,12 @@ use cellfs_model::merge::forms::differ_only_in_form;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{DerivedParts, FileKind, FileVersion, LwwRegister, Record};
 use cellfs_model::record::partial_versions::PartialVersions;
-use cellfs_programs::sqlite::database_name;
-use cellfs_programs::stores::finder::StoreFinder;
+use cellfs_programs::database_name;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
-use super::FolderHolds;
-use super::groups::GroupLookup;
+use super::groups::groups_in;
 use super::plan::{NewPurges, OrderedFiles, intent_context};
-use super::{ContentOutlook, is_complete};
+use super::{ContentOutlook, FolderHolds, is_complete};
 use crate::VolumeResult;
 use crate::history::view::View;
 use crate::inodes::hold_table::{EarlierVersion, FileFallback, HeldRecords, HoldTable, ShownView};
@@ -249,7 +247,7 @@ pub(super) fn take_databases(
     target: &View,
     goes_back: bool,
 ) -> VolumeResult<HeldRecords> {
-    let mut lookup = GroupLookup::new(owner, target);
+    let mut lookup = groups_in(owner, target);
     let mut databases = HeldRecords::new();
     for (id, fallback) in holds.fallbacks.clone().iter() {
         if !lookup.is_in_database(*id)? {
@@ -278,17 +276,13 @@ pub(super) fn offered_records(
 ) -> VolumeResult<HeldRecords> {
     let mut records = HeldRecords::new();
     let mut ordered = OrderedFiles::new(owner, target, directories)?;
-    let mut stores = StoreFinder::new(intent_context(owner, target));
-    let mut lookup = GroupLookup::new(owner, target);
+    let mut lookup = groups_in(owner, target);
     for (id, fallback) in holds.fallbacks.clone().iter() {
         let Some(offered) = &fallback.offered else {
             continue;
         };
         let record = target.state.record(owner.store.source(target), *id)?;
-        if ordered.contains(record.as_ref())?
-            || lookup.is_essential(*id)?
-            || stores.needs_matching_files(*id)?
-        {
+        if ordered.contains(record.as_ref())? || lookup.needs_matching_files(*id)? {
             Arc::make_mut(&mut holds.fallbacks).remove(id);
         } else {
             records.insert(*id, record.map(|record| stand_in(record, offered)));

@@ -14,11 +14,10 @@ use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::conflict;
 use cellfs_model::record::model::{FileKind, FileMetadata, NO_BLOB, Record};
-use cellfs_programs::groups::{FileGroup, GroupFinder, GroupMembership};
+use cellfs_programs::{FileGroup, GroupFinder};
 
-use super::FolderHolds;
-use super::is_complete;
 use super::plan::{HoldCause, NewPurges, OrderedFiles, intent_context, substitute};
+use super::{FolderHolds, is_complete};
 use crate::VolumeResult;
 use crate::history::paths::{manifest_heads, new_place};
 use crate::history::view::View;
@@ -28,36 +27,8 @@ use crate::inodes::hold_table::{GroupHold, GroupStep, HeldRecords, HoldTable, Sh
 const CHANGED_HERE_MAX: usize = 4096;
 
 /// Finds the groups of files in one view.
-pub(super) struct GroupLookup<'a>(GroupFinder<'a>);
-
-impl<'a> GroupLookup<'a> {
-    pub(super) fn new(owner: &'a FolderHolds, view: &'a View) -> Self {
-        let at = intent_context(owner, view);
-        Self(GroupFinder::new(at, &*owner.large))
-    }
-
-    fn find(&mut self, id: FileId) -> VolumeResult<Option<GroupMembership>> {
-        let mut member = self.0.group_of(id)?;
-        // A conflict copy of a database is a version of the same file, so its sidecars wait with it.
-        if let Some(FileGroup::Database { name, .. }) =
-            member.as_mut().map(|found| &mut found.group)
-            && let Some((original, _)) = conflict::parse(name)
-            && let Ok(original) = EntryName::new(original.as_slice())
-        {
-            *name = original;
-        }
-        Ok(member)
-    }
-
-    pub(super) fn is_in_database(&mut self, id: FileId) -> VolumeResult<bool> {
-        let group = self.find(id)?.map(|member| member.group);
-        Ok(matches!(group, Some(FileGroup::Database { .. })))
-    }
-
-    /// Returns whether the other files of a group are useless without this file's content.
-    pub(super) fn is_essential(&mut self, id: FileId) -> VolumeResult<bool> {
-        Ok(self.find(id)?.is_some_and(|member| member.is_essential))
-    }
+pub(super) fn groups_in<'a>(owner: &'a FolderHolds, view: &'a View) -> GroupFinder<'a> {
+    GroupFinder::new(intent_context(owner, view), &*owner.large)
 }
 
 /// A file whose record differs between two views.
@@ -114,8 +85,8 @@ impl GroupPlanner<'_> {
 
     /// Spares most merges the search for the groups of all changed files.
     fn may_begin(&self, shown: &View, changed: &[FileId]) -> VolumeResult<bool> {
-        let mut before = GroupLookup::new(self.owner, shown);
-        let mut after = GroupLookup::new(self.owner, self.target);
+        let mut before = groups_in(self.owner, shown);
+        let mut after = groups_in(self.owner, self.target);
         let src = self.owner.store.source(self.target);
         for id in changed {
             let record = self.target.state.record(src, *id)?;
@@ -152,7 +123,7 @@ impl GroupPlanner<'_> {
         let mut sides = Vec::new();
         for view in [shown, later] {
             let ordered = OrderedFiles::new(self.owner, view, self.directories)?;
-            sides.push((GroupLookup::new(self.owner, view), ordered));
+            sides.push((groups_in(self.owner, view), ordered));
         }
         let mut files = DifferingFiles::new();
         'files: for (id, pair) in records {
@@ -162,7 +133,7 @@ impl GroupPlanner<'_> {
                 if ordered.contains(record.as_ref())? {
                     continue 'files;
                 }
-                if let Some(member) = lookup.find(id)? {
+                if let Some(member) = lookup.held_group_of(id)? {
                     groups.push(member.group);
                     is_essential |= member.is_essential;
                 }

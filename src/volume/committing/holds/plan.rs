@@ -17,12 +17,11 @@ use cellfs_model::record::model::{FileKind, FileVersion, Record};
 use cellfs_model::record::partial_versions::PartialVersions;
 use cellfs_model::record::removal::{CutPoint, HistoryRemovals};
 use cellfs_model::record::substitute::substitute_records;
-use cellfs_programs::sqlite::database_name;
+use cellfs_programs::database_name;
 use cellfs_storage::git::objects::{LayeredStore, MemoryStore};
 
-use super::FolderHolds;
-use super::fallbacks;
 use super::groups::{self, GroupPlanner};
+use super::{FolderHolds, fallbacks};
 use crate::VolumeResult;
 use crate::history::ancestry::HeadAncestry;
 use crate::history::lease_scope::LeaseResolver;

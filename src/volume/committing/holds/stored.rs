@@ -12,18 +12,16 @@ use std::sync::Arc;
 use cellfs_base::format;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::io_error::if_present;
-use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Stamp;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::sync::lock;
 use cellfs_model::record::ancestry::Ancestry;
 use cellfs_model::record::model::{FileKind, Record, oid_bytes};
-use cellfs_programs::groups::FileGroup;
+use cellfs_programs::FileGroup;
 use serde::{Deserialize, Serialize};
 
-use super::fallbacks;
 use super::plan::{HoldCause, NewPurges, substitute, try_plan, without_holds};
-use super::{ContentOutlook, FolderHolds, is_offered};
+use super::{ContentOutlook, FolderHolds, fallbacks, is_offered};
 use crate::history::view::View;
 use crate::inodes::change_times::list_new_stamps;
 use crate::inodes::hold_table::{FileFallback, GroupHold, HeldRecords, HoldTable, ShownView};
@@ -38,33 +36,22 @@ struct StoredHead(#[serde(with = "oid_bytes")] Oid);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredGroup {
-    /// The directory of a database, or a git directory.
-    dir: FileId,
-    database: Option<EntryName>,
+    group: FileGroup,
     members: BTreeSet<FileId>,
 }
 
 impl StoredGroup {
     fn of(hold: &GroupHold) -> Self {
-        let (dir, database) = match &hold.group {
-            FileGroup::Database { dir, name } => (*dir, Some(name.clone())),
-            FileGroup::Repository { git_dir } => (*git_dir, None),
-        };
         Self {
-            dir,
-            database,
+            group: hold.group.clone(),
             members: hold.members.clone(),
         }
     }
 
     /// The next plan finds what the hold awaits.
     fn into_hold(self) -> GroupHold {
-        let dir = self.dir;
         GroupHold {
-            group: match self.database {
-                Some(name) => FileGroup::Database { dir, name },
-                None => FileGroup::Repository { git_dir: dir },
-            },
+            group: self.group,
             members: self.members,
             awaited: Vec::new(),
             steps: Vec::new(),

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::FileId;
 use cellfs_model::merge::visible::EntryRole;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
+use cellfs_programs::may_be_object;
 
 use super::{CommitFacts, DirtyContent, EarlierContent, OPEN_PATIENCE, StayReason};
 use crate::Volume;
@@ -41,17 +42,17 @@ impl InodeTable {
 pub(crate) fn gather_facts(
     volume: &Volume,
     table: &InodeTable,
-    is_git_running: bool,
+    is_command_running: bool,
     now: Instant,
 ) -> CommitFacts {
     let describe = |inode| describe_content(volume, table, inode, now);
-    let git_objects = table.waiting_git_objects(&volume.git_gate, now);
+    let loose_objects = table.waiting_loose_objects(&volume.command_gate, now);
     let mut facts = CommitFacts {
         contents: table.dirty_inodes().filter_map(describe).collect(),
         file_reasons: Vec::new(),
         groups: list_linked_files(table),
-        is_git_running,
-        git_objects: git_objects.cloned().unwrap_or_default(),
+        is_command_running,
+        loose_objects: loose_objects.cloned().unwrap_or_default(),
     };
     table.add_database_facts(&mut facts, now);
     facts
@@ -84,8 +85,8 @@ fn describe_content(
     }
 
     // After writing a pack, git moves refs and deletes loose objects. Those changes must not
-    // overtake the pack while it is hashed in the background.
-    let is_relied_on = || is_finished(inode, dirty) && is_git_object(table, inode.ino);
+    // overtake the pack while it is hashed in the background. A wrong guess only lets the worker hash a file.
+    let is_relied_on = || is_finished(inode, dirty) && may_be_object(&table.path_of(inode.ino));
     let can_lag = inode.data.is_in_overlay() && !is_relied_on();
     if can_lag && volume.needs_prehash(inode).is_some() {
         reasons.push(StayReason::Hashing);
@@ -149,15 +150,6 @@ fn find_wait(table: &InodeTable, inode: &VolumeInode, now: Instant) -> Option<St
     } else {
         Some(StayReason::BesideLocalFile)
     }
-}
-
-/// Judges by the path alone. A wrong guess only lets the worker hash a file.
-fn is_git_object(table: &InodeTable, ino: InodeNumber) -> bool {
-    let path = table.path_of(ino);
-    let [.., store, directory, _] = path.as_slice() else {
-        return false;
-    };
-    store.as_bytes() == b"objects" && matches!(directory.as_bytes(), b"pack" | [_, _])
 }
 
 /// Lists each changed file that has hard links, together with its link records. They share an inode,

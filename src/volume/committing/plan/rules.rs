@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
+use cellfs_programs::COMMAND_PATIENCE;
+
 use crate::committing::databases::TRANSACTION_PATIENCE;
-use crate::inodes::git_gate::COMMAND_PATIENCE;
 
 /// Why a commit leaves a file out. If a file has several reasons, the first one here is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,10 +27,10 @@ pub(crate) enum StayReason {
     Temporary,
     /// A new file has an ordinary name, but a rename may still make it local.
     BesideLocalFile,
-    /// A git command may write further objects; see [`crate::inodes::git_objects`].
-    GitObjects,
-    /// A git command is running; see [`crate::inodes::git_gate`].
-    GitCommand,
+    /// A git command may write further objects; see [`crate::inodes::loose_objects`].
+    LooseObjects,
+    /// A git command is running; see [`cellfs_programs::CommandGate`].
+    RunningCommand,
     /// A program has begun to write the file, and has not closed or synced it.
     Open,
     /// A program has closed the file, but it is being written again.
@@ -43,7 +44,7 @@ pub(crate) enum StayReason {
     /// A transaction has written pages of a database, and has no journal on the disk.
     UnloggedTransaction,
     /// The journal of a database names a super-journal, which SQLite would not find on another node.
-    SuperJournal,
+    AttachedTransaction,
     /// A program may write the file during its commit, and the file became due after such files were read.
     Unread,
     /// The commit has another version of the file, and can hold only one.
@@ -67,7 +68,7 @@ impl StayReason {
     /// Returns whether a commit would give other nodes half a transaction.
     #[must_use]
     pub(crate) fn is_unfinished_transaction(self) -> bool {
-        matches!(self, Self::UnloggedTransaction | Self::SuperJournal)
+        matches!(self, Self::UnloggedTransaction | Self::AttachedTransaction)
     }
 
     /// Returns whether only another commit ends the reason, and no passing of time.
@@ -97,7 +98,7 @@ impl StayReason {
             Self::PrivateTemporary | Self::Temporary | Self::BesideLocalFile => {
                 "the file is new, and a program may still rename it to a local name"
             }
-            Self::GitObjects | Self::GitCommand => "a git command is running",
+            Self::LooseObjects | Self::RunningCommand => "a git command is running",
             Self::Open | Self::Reopened => "a program is writing the file",
             Self::Hashing => "the file is being hashed",
             Self::DatabaseResting => "the database was committed a moment ago",
@@ -106,7 +107,7 @@ impl StayReason {
                 "the database may be in a transaction that has no journal on the disk, so other nodes have an earlier \
                  version. End the transaction, or close the database"
             }
-            Self::SuperJournal => {
+            Self::AttachedTransaction => {
                 "a transaction on several attached databases is unfinished, so other nodes have earlier versions. \
                  If its program has ended, read each of the databases once on this machine"
             }
@@ -202,9 +203,10 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
     };
     use Standing::{Covered, InTheWay};
     use StayReason::{
-        BesideLocalFile, ChangingTooFast, Damaged, DatabaseResting, GitCommand, GitObjects,
-        Hashing, LaterPart, NoRoom, Open, OtherBranch, PrivateTemporary, Reopened, SecondVersion,
-        SuperJournal, Temporary, TooLarge, Transaction, UnloggedTransaction, Unread,
+        AttachedTransaction, BesideLocalFile, ChangingTooFast, Damaged, DatabaseResting, Hashing,
+        LaterPart, LooseObjects, NoRoom, Open, OtherBranch, PrivateTemporary, Reopened,
+        RunningCommand, SecondVersion, Temporary, TooLarge, Transaction, UnloggedTransaction,
+        Unread,
     };
     use StayRule::{Await, AwaitOrFail, AwaitOrLeave, Fail, Leave, Override};
     const AT_ONCE: StayRule = Override(Duration::ZERO);
@@ -228,7 +230,7 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
             (Fetch, Covered) if reason == BesideLocalFile => Await,
             _ => Leave,
         },
-        GitCommand => match purpose {
+        RunningCommand => match purpose {
             Call | Fsync | Exit => AT_ONCE,
             Read | Fetch | Sync | Purge | Barrier => Override(COMMAND_PATIENCE),
             _ => Leave,
@@ -244,7 +246,7 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
             Read | Fetch => Override(HASHING_PATIENCE),
             _ => AT_ONCE,
         },
-        DatabaseResting | GitObjects => AT_ONCE,
+        DatabaseResting | LooseObjects => AT_ONCE,
         Transaction => match purpose {
             Call | Fsync | Exit => AT_ONCE,
             Sync => Override(CLIENT_PATIENCE),
@@ -254,7 +256,7 @@ pub(super) fn rule_for(purpose: CommitPurpose, reason: StayReason, standing: Sta
         },
         // A sync of the program itself comes before the transaction's end. No program goes on during an exit, so a
         // restart is refused at once.
-        UnloggedTransaction | SuperJournal => match purpose {
+        UnloggedTransaction | AttachedTransaction => match purpose {
             Sync => AwaitOrFail(TRANSACTION_PATIENCE),
             Read | Fetch => AwaitOrLeave(CLIENT_PATIENCE),
             Purge | Barrier => AwaitOrLeave(TRANSACTION_PATIENCE),

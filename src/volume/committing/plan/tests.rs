@@ -171,8 +171,8 @@ impl ModelFolder {
         };
         CommitFacts {
             contents: dirty.map(describe).collect(),
-            is_git_running: self.rng.one_in(8),
-            git_objects: self
+            is_command_running: self.rng.one_in(8),
+            loose_objects: self
                 .inodes
                 .keys()
                 .copied()
@@ -272,7 +272,7 @@ impl ModelFolder {
             let has =
                 |reasons: &[StayReason]| content.reasons.iter().any(|own| reasons.contains(own));
             let is_unrelated = !wanted.contains(&content.id) && !changed.contains(&content.id);
-            let awaits_git = facts.is_git_running || facts.git_objects.contains(&content.id);
+            let awaits_git = facts.is_command_running || facts.loose_objects.contains(&content.id);
             let must_stay = has(&[
                 StayReason::Damaged,
                 StayReason::ChangingTooFast,
@@ -353,8 +353,8 @@ fn a_change_waits_for_an_open_file_for_one_second() {
     folder.reasons.insert(old, vec![StayReason::Open]);
 
     let facts = CommitFacts {
-        is_git_running: false,
-        git_objects: HashSet::new(),
+        is_command_running: false,
+        loose_objects: HashSet::new(),
         ..folder.gather_facts()
     };
     let demand = PlannedDemand {
@@ -376,7 +376,7 @@ fn no_demand_waits_for_ever_for_git_and_a_transaction() {
         .reasons
         .insert(database, vec![StayReason::Transaction]);
     let facts = CommitFacts {
-        is_git_running: true,
+        is_command_running: true,
         ..folder.gather_facts()
     };
     for purpose in PURPOSES {
@@ -399,14 +399,17 @@ fn no_demand_waits_for_ever_for_git_and_a_transaction() {
 
 #[test]
 fn no_demand_takes_a_transaction_that_other_nodes_could_not_take_back() {
-    for reason in [StayReason::UnloggedTransaction, StayReason::SuperJournal] {
+    for reason in [
+        StayReason::UnloggedTransaction,
+        StayReason::AttachedTransaction,
+    ] {
         let mut folder = ModelFolder::new(0);
         let database = file_id(2);
         folder.inodes.insert(database, 2);
         folder.write(database);
         folder.reasons.insert(database, vec![reason]);
         let facts = CommitFacts {
-            is_git_running: false,
+            is_command_running: false,
             ..folder.gather_facts()
         };
         for purpose in PURPOSES {
@@ -451,7 +454,7 @@ fn a_busy_file_lets_its_followers_go_or_the_failure_names_them() {
         .insert(busy, vec![StayReason::ChangingTooFast, StayReason::Unread]);
     let mut sync = |earlier, files: &[FileId]| {
         let mut facts = folder.gather_facts();
-        facts.is_git_running = false;
+        facts.is_command_running = false;
         facts.contents[0].is_passthrough = true;
         facts.contents[0].earlier = earlier;
         let demand = PlannedDemand {

@@ -113,17 +113,17 @@ fn no_read_or_merge_publishes_half_of_a_git_command() {
         let volume = a.volume();
         let lock = EntryName::new("index.lock").unwrap();
         let began = Instant::now();
-        volume.git_gate.take_lock(ROOT_INO, &lock);
+        volume.command_gate.take_lock(ROOT_INO, &lock);
         put(a, "checked-out", "text");
 
         volume.settle(&[&path("junk")]).unwrap();
         pull(b.volume(), volume);
         let was_published = is_committed(volume, "checked-out");
         // A lock counts only for a few seconds, which a busy machine can use up.
-        assert!(!was_published || began.elapsed() >= crate::inodes::git_gate::COMMAND_PATIENCE);
+        assert!(!was_published || began.elapsed() >= cellfs_programs::COMMAND_PATIENCE);
         assert!(is_committed(volume, "remote"));
 
-        volume.git_gate.release_lock(ROOT_INO, &lock);
+        volume.command_gate.release_lock(ROOT_INO, &lock);
         volume.settle_for_git().unwrap();
         assert!(is_committed(volume, "checked-out"));
     });
@@ -145,7 +145,7 @@ fn a_list_of_reftables_that_cannot_wait_takes_its_tables_along() {
         let volume = a.volume();
         volume.pause_commits();
         volume
-            .git_gate
+            .command_gate
             .take_lock(git_dir, &EntryName::new("list.lock").unwrap());
         put(a, ".git/table", "refs");
         let heads = volume.view().head_ids();

@@ -10,6 +10,7 @@ use cellfs_model::record::change::RecordChange;
 use cellfs_past::VolumeHistory;
 use cellfs_past::conflicts::PathConflict;
 use cellfs_past::stores::StoreChoice;
+use cellfs_programs::OvertakenGroup;
 use cellfs_programs::stores::finder::StoreFinder;
 use cellfs_programs::stores::note::StoreIdentity;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
@@ -18,7 +19,6 @@ use super::*;
 use crate::ChangeRequest;
 use crate::committing::latest_rules::adopt_latest_rules;
 use crate::fs::history_tip;
-use crate::history::stores::OvertakenStore;
 
 /// Nodes of a cell that has the latest rules.
 struct StoreTestCell {
@@ -614,14 +614,14 @@ fn an_overtaken_state_that_a_cut_has_removed_is_an_incomplete_side() {
     };
     let member = VolumePath::new(b"v/a").unwrap();
     let place = StoreFinder::new(at).store_of(&member).unwrap().unwrap();
-    let overtaken = OvertakenStore {
+    let overtaken = OvertakenGroup {
         identity: StoreIdentity::of(at, &place).unwrap(),
         heads: vec![id_of(ObjectKind::Commit, b"a commit that is gone")],
         lacks_log: false,
     };
     volume
         .lock()
-        .store_writers
+        .open_writers
         .note_overtaken(overtaken, [ino].into());
     node.write(ino, 0, b"late").unwrap();
     node.release(ino, true);

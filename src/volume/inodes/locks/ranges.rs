@@ -2,6 +2,7 @@
 //!
 //! Invariant: the ranges of one owner and family never overlap.
 
+use cellfs_programs::LOCK_BYTES;
 use serde::{Deserialize, Serialize};
 
 use crate::MountId;
@@ -41,6 +42,19 @@ impl FileLock {
 
     fn overlaps(&self, other: &Self) -> bool {
         self.start <= other.end && other.start <= self.end
+    }
+
+    /// Returns whether the lock is one of those by which programs share a database.
+    pub(crate) fn is_on_database(&self) -> bool {
+        self.family == LockFamily::Range
+            && LOCK_BYTES.contains(&self.start)
+            && LOCK_BYTES.contains(&self.end)
+    }
+
+    pub(crate) fn excludes_from(&self, byte: u64) -> bool {
+        self.is_exclusive
+            && self.family == LockFamily::Range
+            && (self.start..=self.end).contains(&byte)
     }
 
     /// Returns whether two locks cannot both be held.

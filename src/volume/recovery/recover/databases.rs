@@ -12,7 +12,7 @@ use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::draft::DotResolver;
 use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordStore, commit};
-use cellfs_programs::sqlite::{SHARED_MEMORY, database_name};
+use cellfs_programs::{database_name, is_shared_memory};
 
 use crate::VolumeResult;
 use crate::committing::commit::{CommitBatch, WriteBase};
@@ -85,8 +85,7 @@ fn find_database(
     place: ParentAndName,
 ) -> VolumeResult<Option<VisibleEntry>> {
     let (dir, log) = place;
-    let Some(name) = database_name(&log).filter(|_| !log.as_bytes().ends_with(SHARED_MEMORY))
-    else {
+    let Some(name) = database_name(&log).filter(|_| !is_shared_memory(&log)) else {
         return Ok(None);
     };
     let dirs = visible::unified_dir_ids(src, state, dir)?;

@@ -8,7 +8,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::similarity::{WriteMethod, is_edit, is_text};
 use cellfs_model::record::conflict;
-use cellfs_programs::sqlite::{DATABASE_MAGIC, JOURNAL_MAGIC, database_name};
+use cellfs_programs::{DATABASE_MAGIC, JOURNAL_MAGIC, database_name};
 use cellfs_storage::chunk::pointer::parse_pointer;
 
 use super::places::{BlobChanges, PlacedBlob, added_by, is_temporary, is_within};
@@ -152,10 +152,10 @@ fn database_of(path: &VolumePath) -> Option<VolumePath> {
 /// Returns whether two contents are a database of SQLite and its journal or log. An encrypted or large file does not
 /// show what it is, so the mark of one of the two is enough.
 fn is_database_with_log(database: &[u8], log: &[u8]) -> bool {
-    let may_be_of_sqlite = |bytes: &[u8]| !is_text(bytes) || parse_pointer(bytes).is_some();
+    let may_be_of_database = |bytes: &[u8]| !is_text(bytes) || parse_pointer(bytes).is_some();
     let has_mark = database.starts_with(DATABASE_MAGIC)
         || LOG_MAGICS.iter().any(|magic| log.starts_with(magic));
-    has_mark && may_be_of_sqlite(database) && may_be_of_sqlite(log)
+    has_mark && may_be_of_database(database) && may_be_of_sqlite(log)
 }
 
 /// Returns the paths of `versions` that have none of the `strangers`.

@@ -1,13 +1,9 @@
-//! Gives git's index the `stat` data of this node, so that git reads only the files that have changed.
+//! Shows each index in the form of this node, and remembers which versions of its files the node's programs have accepted.
 //!
-//! A commit stores the [shared form](cellfs_programs::git::index_stat) of an index. Before a program first
-//! opens that form, the node fills in an entry if the staged id is that of the file's blob. A large file, a filtered
-//! file and a repository with SHA-256 have other ids, so the node also remembers which versions its own git has accepted.
-//!
-//! Invariant: the index hides no edit. An entry without such a proof keeps its zeros, and git compares the content.
+//! [`IndexedCheckout`] decides; this module finds the files, and keeps the bytes.
 //! Threads: any that may block, but not the worker.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::io::Write;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
@@ -16,74 +12,15 @@ use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
+use cellfs_base::path::components;
 use cellfs_base::sync::lock;
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::record::model::{FileKind, TypedBlob};
-use cellfs_programs::git::directory::decoded_bytes_max;
-use cellfs_programs::git::index_stat::{IndexBytes, IndexedFile, NodeStat};
-use cellfs_programs::git::layout::find_working_tree;
+use cellfs_programs::{AcceptedVersions, IndexBytes, IndexProof, IndexedCheckout, WorkingFile};
 
-use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::inode_table::memory;
-use crate::inodes::peek::{PeekedDirectory, PeekedEntry, PeekedFile};
+use crate::inodes::peek::{PeekedDirectory, PeekedEntry};
 use crate::{Volume, VolumeResult};
-
-/// git compares whole seconds, so it could miss a further edit of a file that has changed within this time.
-const SETTLING_NS: i64 = 2_000_000_000;
-
-/// The digests of entries together with the stored content for which this node's git has written them.
-type AcceptedVersions = BTreeSet<[u8; 16]>;
-
-fn digest_version(entry: &IndexedFile<'_>, content: TypedBlob) -> [u8; 16] {
-    let (kind, blob) = content;
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(&[u8::from(kind == FileKind::Large)]);
-    hasher.update(blob.as_slice());
-    hasher.update(&entry.size.to_le_bytes());
-    hasher.update(&entry.id.len().to_le_bytes());
-    hasher.update(entry.id);
-    // The path selects the filters.
-    hasher.update(entry.path);
-    let mut digest = [0; 16];
-    hasher.finalize_xof().fill(&mut digest);
-    digest
-}
-
-fn has_staged_id(entry: &IndexedFile<'_>, content: TypedBlob) -> bool {
-    let (kind, blob) = content;
-    kind != FileKind::Large && blob.as_slice() == entry.id
-}
-
-/// Returns whether an index is short enough to be read whole.
-pub(crate) fn fits_in_memory(len: u64) -> bool {
-    len <= decoded_bytes_max() as u64
-}
-
-/// A directory with an index whose working tree is in the volume.
-#[derive(Clone, Debug)]
-pub(crate) struct IndexedCheckout {
-    dir: FileId,
-    /// The path from the root of the volume.
-    working_tree: Vec<u8>,
-    /// The user and the group of files without a stored owner.
-    owner: [u32; 2],
-}
-
-impl IndexedCheckout {
-    fn derived_name(&self) -> String {
-        format!("git-accepted-{:032x}", self.dir.as_u128())
-    }
-
-    fn node_stat(&self, file: &PeekedFile) -> NodeStat {
-        let [user, group] = self.owner;
-        let owner = [
-            file.attr.uid.unwrap_or(user),
-            file.attr.gid.unwrap_or(group),
-        ];
-        NodeStat::new(file.attr.ctime, file.ino, owner)
-    }
-}
 
 /// An index as this node's git has written it.
 #[derive(Debug)]
@@ -108,27 +45,19 @@ impl SavedIndexes {
     }
 }
 
-/// What a saved index proves.
-#[derive(Debug, Default)]
-struct IndexProof {
-    accepted: AcceptedVersions,
-    /// Some of the accepted content is in no commit yet.
-    is_incomplete: bool,
-}
-
 /// Finds the files of one working tree. The paths of an index are sorted, so each directory is looked up once.
-struct WorkingTreeWalk<'a> {
+struct SortedPathWalk<'a> {
     volume: &'a Volume,
     top: &'a [u8],
     /// The directories from the root down to the last file. One that does not exist is `None`.
     trail: Vec<(Vec<u8>, Option<PeekedDirectory>)>,
 }
 
-impl<'a> WorkingTreeWalk<'a> {
+impl<'a> SortedPathWalk<'a> {
     fn new(volume: &'a Volume, checkout: &'a IndexedCheckout) -> Self {
         Self {
             volume,
-            top: &checkout.working_tree,
+            top: &checkout.top,
             trail: vec![(Vec::new(), Some(PeekedDirectory::root()))],
         }
     }
@@ -140,10 +69,8 @@ impl<'a> WorkingTreeWalk<'a> {
         self.volume.lock().peek(self.volume.cx(), dir, &name)
     }
 
-    fn find(&mut self, path: &[u8]) -> VolumeResult<Option<PeekedFile>> {
-        let is_slash = |byte: &u8| *byte == b'/';
-        let top = self.top.split(is_slash).filter(|name| !name.is_empty());
-        let mut names = top.chain(path.split(is_slash));
+    fn find(&mut self, path: &[u8]) -> VolumeResult<Option<WorkingFile>> {
+        let mut names = components(self.top).chain(path.split(|byte| *byte == b'/'));
         let file_name = names.next_back().unwrap_or_default();
 
         let mut depth = 1;
@@ -161,7 +88,12 @@ impl<'a> WorkingTreeWalk<'a> {
         self.trail.truncate(depth);
 
         Ok(match self.peek_in_last_directory(file_name)? {
-            Some(PeekedEntry::File(file)) => Some(file),
+            Some(PeekedEntry::File(file)) => Some(WorkingFile {
+                ino: file.ino,
+                ctime: file.attr.ctime,
+                owner: [file.attr.uid, file.attr.gid],
+                content: file.content,
+            }),
             Some(PeekedEntry::Directory(_)) | None => None,
         })
     }
@@ -169,11 +101,11 @@ impl<'a> WorkingTreeWalk<'a> {
 
 /// Fills and examines the indexes of a volume's working trees.
 #[derive(Debug)]
-pub struct GitIndexes<'a> {
+pub struct LocalIndexes<'a> {
     pub(crate) volume: &'a Volume,
 }
 
-impl GitIndexes<'_> {
+impl LocalIndexes<'_> {
     /// Describes the checkout in the directory `dir`, if that is one and the volume has its working tree.
     pub(crate) fn find_checkout(
         &self,
@@ -191,12 +123,13 @@ impl GitIndexes<'_> {
             src: self.volume.source(&view),
             state: &view.state,
         };
-        let working_tree = find_working_tree(at, &*self.volume.large, &path)?;
-        Ok(working_tree.map(|working_tree| IndexedCheckout {
-            dir: id,
-            working_tree,
+        Ok(IndexedCheckout::find(
+            at,
+            &*self.volume.large,
+            id,
+            &path,
             owner,
-        }))
+        )?)
     }
 
     /// Keeps bytes in memory, or in an overlay file if they are many. Does not sync that file.
@@ -216,33 +149,20 @@ impl GitIndexes<'_> {
         Ok(InodeContent::Overlay(overlay))
     }
 
-    /// Returns an index in its shared form with the `stat` data that this node can vouch for.
+    /// See [`IndexedCheckout::fill`].
     pub(crate) fn fill_index(
         &self,
         checkout: &IndexedCheckout,
         shared: &IndexBytes,
     ) -> VolumeResult<Option<Vec<u8>>> {
-        let settled_before = clock::now_ns() - SETTLING_NS;
-        let mut walk = WorkingTreeWalk::new(self.volume, checkout);
-        let mut accepted = None;
-        shared.fill(|entry| {
-            let Some(file) = walk.find(entry.path)? else {
-                return Ok(None);
-            };
-            let Some(content) = file.content.filter(|_| file.attr.ctime < settled_before) else {
-                return Ok(None);
-            };
-            if !has_staged_id(entry, content) {
-                let accepted = match &mut accepted {
-                    Some(accepted) => accepted,
-                    None => accepted.insert(self.list_accepted_versions(checkout)?),
-                };
-                if !accepted.contains(&digest_version(entry, content)) {
-                    return Ok(None);
-                }
-            }
-            Ok(Some(checkout.node_stat(&file)))
-        })
+        let mut walk = SortedPathWalk::new(self.volume, checkout);
+        let list_accepted = || self.list_accepted_versions(checkout);
+        checkout.fill(
+            shared,
+            clock::now_ns(),
+            |path| walk.find(path),
+            list_accepted,
+        )
     }
 
     fn list_accepted_versions(&self, checkout: &IndexedCheckout) -> VolumeResult<AcceptedVersions> {
@@ -262,28 +182,12 @@ impl GitIndexes<'_> {
         stored.unwrap_or_default()
     }
 
-    /// Finds the entries that git trusts, and whose files have not changed since git looked at them.
     fn examine_index(&self, saved: &SavedIndex) -> VolumeResult<IndexProof> {
-        let mut proof = IndexProof::default();
-        let Some(index) = IndexBytes::parse(self.volume.read(&saved.content, 0, u32::MAX)?) else {
-            return Ok(proof);
-        };
-
-        let mut walk = WorkingTreeWalk::new(self.volume, &saved.checkout);
-        index.visit_files(|entry| {
-            if !entry.is_as_young_as(saved.mtime)
-                && let Some(file) = walk.find(entry.path)?
-                && saved.checkout.node_stat(&file) == entry.node_stat
-            {
-                match file.content {
-                    Some(content) if has_staged_id(entry, content) => {}
-                    Some(content) => drop(proof.accepted.insert(digest_version(entry, content))),
-                    None => proof.is_incomplete = true,
-                }
-            }
-            Ok::<_, VolumeError>(())
-        })?;
-        Ok(proof)
+        let bytes = self.volume.read(&saved.content, 0, u32::MAX)?;
+        let mut walk = SortedPathWalk::new(self.volume, &saved.checkout);
+        saved
+            .checkout
+            .examine(bytes, saved.mtime, |path| walk.find(path))
     }
 
     /// Stores which versions git has accepted since the last call. A failure only makes git read the files again.

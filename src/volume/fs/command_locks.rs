@@ -8,7 +8,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::record::change::PENDING_DOT;
 use cellfs_model::record::model::FileKind;
-use cellfs_programs::git::layout::{has_locks_below, is_lock_name};
+use cellfs_programs::{has_locks_below, is_control_directory, is_lock_name};
 
 use super::{FolderName, FsResult, VolumeFs};
 use crate::committing::demand::DemandScope;
@@ -19,7 +19,7 @@ use crate::local::is_local_inode;
 
 impl VolumeFs {
     /// Returns whether a new file at a name would be a lock of git.
-    pub(super) fn is_git_lock(&self, at: FolderName<'_>) -> FsResult<bool> {
+    pub(super) fn is_command_lock(&self, at: FolderName<'_>) -> FsResult<bool> {
         Ok(self.find_directory_of_lock(at)?.is_some())
     }
 
@@ -29,26 +29,24 @@ impl VolumeFs {
             return Ok(None);
         }
 
-        let Some((git_dir, below)) = self.find_git_directory(at.dir)? else {
+        let Some((control_dir, below)) = self.find_control_directory(at.dir)? else {
             return Ok(None);
         };
         let takes_locks = below.is_none_or(|name| has_locks_below(name.as_bytes()));
-        Ok(takes_locks.then_some(git_dir))
+        Ok(takes_locks.then_some(control_dir))
     }
 
     /// Returns the innermost git directory at or above `dir`, with its entry that leads to `dir`.
-    fn find_git_directory(
+    fn find_control_directory(
         &self,
         mut dir: InodeNumber,
     ) -> FsResult<Option<(InodeNumber, Option<EntryName>)>> {
         let mut below = None;
         loop {
             let place = self.volume.lock().inode(dir)?.place.clone();
-            // `git init` takes its first lock before the directory is complete.
-            let is_named_so = place
-                .as_ref()
-                .is_some_and(|(_, name)| name.as_bytes() == b".git");
-            if is_named_so || self.is_git_directory(dir)? {
+            let kind_of =
+                |name: &str| self.replicated_kind(FolderName::new(dir, &EntryName::new(name)?));
+            if is_control_directory(place.as_ref().map(|(_, name)| name), kind_of)? {
                 return Ok(Some((dir, below)));
             }
             let Some((parent, name)) = place else {
@@ -69,14 +67,16 @@ impl VolumeFs {
         let dirs = Vec::from_iter(
             places
                 .map(|(dir, _)| *dir)
-                .filter(|dir| self.has_git_locks(*dir)),
+                .filter(|dir| self.has_command_locks(*dir)),
         );
         drop(table);
 
         let mut paths = Vec::new();
         for dir in dirs {
-            if let Some((git_dir, _)) = self.find_git_directory(dir)? {
-                paths.push(VolumePath::from_names(&self.volume.lock().path_of(git_dir)));
+            if let Some((control_dir, _)) = self.find_control_directory(dir)? {
+                paths.push(VolumePath::from_names(
+                    &self.volume.lock().path_of(control_dir),
+                ));
             }
         }
         if !paths.is_empty() {
@@ -88,7 +88,7 @@ impl VolumeFs {
     }
 
     /// Returns whether the replicated entry at a name is a lock of git that another node has written.
-    pub(super) fn is_foreign_git_lock(&self, dir: InodeNumber, name: &[u8]) -> FsResult<bool> {
+    pub(super) fn is_foreign_lock(&self, dir: InodeNumber, name: &[u8]) -> FsResult<bool> {
         if !is_lock_name(name) || is_local_inode(dir) {
             return Ok(false);
         }
@@ -108,7 +108,7 @@ impl VolumeFs {
         let Some(dot) = dot.filter(|_| is_file) else {
             return Ok(false);
         };
-        if !self.is_git_lock(FolderName::new(dir, &name))? {
+        if !self.is_command_lock(FolderName::new(dir, &name))? {
             return Ok(false);
         }
         let author = self.volume.store.head_of(&view, dot).map(|head| head.node);
@@ -116,13 +116,13 @@ impl VolumeFs {
     }
 
     /// Deletes the hidden locks of the directory at `at` if it has no other entries, so that it can go.
-    pub(super) fn remove_foreign_git_locks(&self, at: FolderName<'_>) -> FsResult<()> {
+    pub(super) fn remove_foreign_locks(&self, at: FolderName<'_>) -> FsResult<()> {
         let Some(dir) = self.resolve(at)? else {
             return Ok(());
         };
         let entries = self.table_list(dir)?;
         for entry in &entries {
-            if !self.is_foreign_git_lock(dir, entry.name.as_bytes())? {
+            if !self.is_foreign_lock(dir, entry.name.as_bytes())? {
                 return Ok(());
             }
         }
@@ -132,26 +132,20 @@ impl VolumeFs {
         Ok(())
     }
 
-    fn is_git_directory(&self, dir: InodeNumber) -> FsResult<bool> {
-        let kind_of =
-            |name: &str| self.replicated_kind(FolderName::new(dir, &EntryName::new(name)?));
-        Ok(kind_of("HEAD")? == Some(FileKind::File) && kind_of("objects")? == Some(FileKind::Dir))
-    }
-
     /// Runs `create`, which makes the local file at a name. A lock of git first waits for a merge.
-    pub(super) fn create_through_git_gate<T>(
+    pub(super) fn create_through_gate<T>(
         &self,
         at: FolderName<'_>,
         create: impl FnOnce() -> FsResult<T>,
     ) -> FsResult<T> {
-        let Some(git_dir) = self.find_directory_of_lock(at)? else {
+        let Some(control_dir) = self.find_directory_of_lock(at)? else {
             return create();
         };
-        let gate = &self.volume.git_gate;
+        let gate = &self.volume.command_gate;
         let is_new_lock = gate.take_lock(at.dir, at.name);
         let created = create();
         if created.is_ok() {
-            gate.confirm_lock(at.dir, at.name, git_dir);
+            gate.confirm_lock(at.dir, at.name, control_dir);
         } else if is_new_lock {
             gate.cancel_lock(at.dir, at.name);
         }
@@ -161,13 +155,13 @@ impl VolumeFs {
     /// Returns whether git takes locks in a directory. The kernel must not cache the names there,
     /// because git would then read an old index under its lock.
     #[must_use]
-    pub fn has_git_locks(&self, dir: InodeNumber) -> bool {
-        self.volume.git_gate.has_seen_lock_in(dir)
+    pub fn has_command_locks(&self, dir: InodeNumber) -> bool {
+        self.volume.command_gate.has_seen_lock_in(dir)
     }
 
     /// Notes which thread has created a file. If the file is a lock of git, commits wait for that thread.
     pub fn note_creator(&self, dir: InodeNumber, name: &[u8], thread: u32) {
-        let gate = &self.volume.git_gate;
+        let gate = &self.volume.command_gate;
         if gate.has_seen_lock_in(dir)
             && let Ok(name) = EntryName::new(name)
         {

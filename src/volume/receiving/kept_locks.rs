@@ -10,8 +10,7 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::{self, VisibleEntry};
-use cellfs_programs::stores::finder::{StoreFinder, StorePlace};
-use cellfs_programs::stores::formats::MemberPart;
+use cellfs_programs::find_owner_of_lock;
 
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
@@ -39,12 +38,11 @@ pub(super) fn find_kept_lock(
         state: &table.view.state,
     };
     let path = VolumePath::from_names(&table.path_of(dir)).join(name);
-    let store = StoreFinder::new(view).store_of(&path)?;
-    let Some(store) = store.filter(|store| store.part_of(&path) == Some(MemberPart::Uncounted))
-    else {
+    let Some(owner) = find_owner_of_lock(view, &path)? else {
         return Ok(None);
     };
-    let is_kept = inode.data.is_empty() || has_current_data(table, view, &store, dir)?;
+    let is_data = |path: &VolumePath| owner.has_data_at(path);
+    let is_kept = inode.data.is_empty() || has_current_data(table, view, is_data, dir)?;
     Ok(is_kept.then_some(ino))
 }
 
@@ -52,7 +50,7 @@ pub(super) fn find_kept_lock(
 fn has_current_data(
     table: &InodeTable,
     view: IntentContext<'_>,
-    store: &StorePlace,
+    is_data: impl Fn(&VolumePath) -> bool,
     dir: InodeNumber,
 ) -> VolumeResult<bool> {
     let parent = table.inode(dir)?;
@@ -62,7 +60,7 @@ fn has_current_data(
             continue;
         };
         let is_open = table.inodes.get(&ino).is_some_and(|inode| inode.opens > 0);
-        if !is_open || store.part_of(&parent_path.join(name)) != Some(MemberPart::Data) {
+        if !is_open || !is_data(&parent_path.join(name)) {
             continue;
         }
         let now = visible::lookup(view.src, view.state, &parent.shown.dirs, name)?;

@@ -4,40 +4,39 @@
 
 use std::collections::HashSet;
 
-use cellfs_programs::stores::formats::MemberPart;
+use cellfs_programs::{GroupEvidence, OvertakenGroup};
 
 use super::inode::InodeNumber;
 use super::inode_table::InodeTable;
-use crate::history::stores::{OvertakenStore, StoreEvidence};
 
 /// See the module documentation.
 #[derive(Debug, Default)]
-pub(crate) struct StoreWriters {
+pub(crate) struct OpenWriters {
     /// Has every inode with a handle that may write.
     open: HashSet<InodeNumber>,
     /// Each store with the files that its program still has open, or has left with uncommitted writes.
-    overtaken: Vec<(OvertakenStore, HashSet<InodeNumber>)>,
+    overtaken: Vec<(OvertakenGroup, HashSet<InodeNumber>)>,
     /// The lock files that keep their names against the view, because programs use them.
     pub(crate) kept_locks: HashSet<InodeNumber>,
 }
 
-impl StoreWriters {
+impl OpenWriters {
     pub(crate) fn note_open(&mut self, ino: InodeNumber) {
         self.open.insert(ino);
     }
 
     /// Notes that a store has changed under the program that has `files` open. An earlier such change counts first.
-    pub(crate) fn note_overtaken(&mut self, store: OvertakenStore, files: HashSet<InodeNumber>) {
+    pub(crate) fn note_overtaken(&mut self, group: OvertakenGroup, files: HashSet<InodeNumber>) {
         let mut known = self.overtaken.iter_mut();
         match known.find(|(_, open)| !open.is_disjoint(&files)) {
             Some((earlier, open)) => {
                 if earlier.lacks_log {
-                    earlier.identity = store.identity;
-                    earlier.lacks_log = store.lacks_log;
+                    earlier.identity = group.identity;
+                    earlier.lacks_log = group.lacks_log;
                 }
                 open.extend(files);
             }
-            None => self.overtaken.push((store, files)),
+            None => self.overtaken.push((group, files)),
         }
     }
 }
@@ -46,22 +45,22 @@ impl InodeTable {
     /// Notes that the last handle that may write to an inode is closed. The uncommitted writes to an overtaken store
     /// remain those of its program, in whichever of its files they are.
     pub(crate) fn note_last_writer(&mut self, ino: InodeNumber) {
-        self.store_writers.open.remove(&ino);
-        let mut overtaken = std::mem::take(&mut self.store_writers.overtaken);
-        for (store, files) in &mut overtaken {
+        self.open_writers.open.remove(&ino);
+        let mut overtaken = std::mem::take(&mut self.open_writers.overtaken);
+        for (group, files) in &mut overtaken {
             if files.remove(&ino) {
                 let dirty = self.uncommitted.dirty_inodes();
-                files.extend(dirty.filter(|file| *file == ino || self.is_data_of(store, *file)));
+                files.extend(dirty.filter(|file| *file == ino || self.is_data_of(group, *file)));
             }
         }
-        self.store_writers.overtaken = overtaken;
+        self.open_writers.overtaken = overtaken;
     }
 
-    fn is_data_of(&self, store: &OvertakenStore, ino: InodeNumber) -> bool {
-        let Some((place, inode)) = store.identity.place().zip(self.inodes.get(&ino)) else {
+    fn is_data_of(&self, group: &OvertakenGroup, ino: InodeNumber) -> bool {
+        let Some((place, inode)) = group.identity.place().zip(self.inodes.get(&ino)) else {
             return false;
         };
-        let is_data = |path| place.part_of(path) == Some(MemberPart::Data);
+        let is_data = |path| place.has_data_at(path);
         // A path that cannot be read may be one of the store.
         let paths = self.list_paths(inode);
         paths
@@ -76,12 +75,12 @@ impl InodeTable {
     }
 
     /// Forgets the kept lock files that programs have closed. Returns whether there were any, which can now follow the view.
-    pub(crate) fn release_store_locks(&mut self) -> bool {
-        let mut kept = std::mem::take(&mut self.store_writers.kept_locks);
+    pub(crate) fn release_kept_locks(&mut self) -> bool {
+        let mut kept = std::mem::take(&mut self.open_writers.kept_locks);
         let count = kept.len();
         kept.retain(|ino| self.is_open_for_writing(*ino));
-        self.store_writers.kept_locks = kept;
-        self.store_writers.kept_locks.len() < count
+        self.open_writers.kept_locks = kept;
+        self.open_writers.kept_locks.len() < count
     }
 
     /// Returns whether an inode is open for writing, or has uncommitted content.
@@ -91,29 +90,29 @@ impl InodeTable {
 
     /// Lists the inodes that are open for writing, or have uncommitted content.
     pub(crate) fn written_inodes(&self) -> impl Iterator<Item = InodeNumber> {
-        let open = self.store_writers.open.iter().copied();
+        let open = self.open_writers.open.iter().copied();
         let all = open.chain(self.uncommitted.dirty_inodes());
         all.filter(|ino| self.has_writer(*ino))
     }
 
     /// Finds the stores whose programs may write with an outdated idea of them, and forgets the others.
-    pub(crate) fn gather_store_evidence(&mut self) -> StoreEvidence {
-        let mut overtaken = std::mem::take(&mut self.store_writers.overtaken);
+    pub(crate) fn gather_group_evidence(&mut self) -> GroupEvidence {
+        let mut overtaken = std::mem::take(&mut self.open_writers.overtaken);
         overtaken.retain_mut(|(_, files)| {
             files.retain(|ino| self.has_writer(*ino));
             !files.is_empty()
         });
-        let stores = overtaken.iter().map(|(store, _)| store.clone()).collect();
-        self.store_writers.overtaken = overtaken;
+        let groups = overtaken.iter().map(|(group, _)| group.clone()).collect();
+        self.open_writers.overtaken = overtaken;
 
         let fallbacks = self.holds.fallbacks.iter();
         let offered = fallbacks.filter_map(|(id, fallback)| {
             Some((*id, fallback.offered.as_ref()?.version.stamp.dot()))
         });
-        StoreEvidence {
-            overtaken: stores,
+        GroupEvidence {
+            overtaken: groups,
             earlier_versions: offered.collect(),
-            ..StoreEvidence::default()
+            ..GroupEvidence::default()
         }
     }
 }

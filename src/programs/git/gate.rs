@@ -15,20 +15,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use cellfs_base::id::InodeNumber;
 use cellfs_base::name::EntryName;
 use cellfs_base::sync::lock;
 use lru::LruCache;
 
-use super::inode::InodeNumber;
-
 /// A commit or a merge waits this long for git. An older lock, as that of an open editor, no longer counts.
-pub(crate) const COMMAND_PATIENCE: Duration = Duration::from_secs(3);
+pub const COMMAND_PATIENCE: Duration = Duration::from_secs(3);
 /// The longest pause between two locks of one command.
 const STEP_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// A new lock waits this long for a merge.
 const MERGE_PATIENCE: Duration = Duration::from_secs(5);
 /// How often a waiting worker looks whether the command has ended.
-pub(crate) const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const LOCK_DIRECTORIES_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 
 /// The locks and processes of git commands. Pure: callers pass in the time.
@@ -77,7 +76,7 @@ fn is_thread_alive(thread: u32) -> bool {
 
 /// See the module documentation.
 #[derive(Debug)]
-pub(crate) struct GitGate {
+pub struct CommandGate {
     commands: Mutex<GitCommands>,
     merge_ended: Condvar,
     /// The directories in which git has taken locks.
@@ -86,7 +85,7 @@ pub(crate) struct GitGate {
     is_used: AtomicBool,
 }
 
-impl Default for GitGate {
+impl Default for CommandGate {
     fn default() -> Self {
         Self {
             commands: Mutex::default(),
@@ -98,29 +97,30 @@ impl Default for GitGate {
 }
 
 /// Keeps new locks waiting until it is dropped.
+#[derive(Debug)]
 #[must_use]
-pub(crate) struct ClosedGitGate<'a>(&'a GitGate);
+pub struct ClosedCommandGate<'a>(&'a CommandGate);
 
-impl Drop for ClosedGitGate<'_> {
+impl Drop for ClosedCommandGate<'_> {
     fn drop(&mut self) {
         lock(&self.0.commands).is_merging = false;
         self.0.merge_ended.notify_all();
     }
 }
 
-impl GitGate {
+impl CommandGate {
     /// Returns whether git has taken a lock in the volume since the node started.
-    pub(crate) fn is_used(&self) -> bool {
+    pub fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Acquire)
     }
 
     /// Returns whether git has taken a lock in a directory.
-    pub(crate) fn has_seen_lock_in(&self, dir: InodeNumber) -> bool {
+    pub fn has_seen_lock_in(&self, dir: InodeNumber) -> bool {
         self.is_used() && lock(&self.directories).contains(&dir)
     }
 
     /// Waits for a running merge, and counts a new lock. Returns `false` if the lock counts already.
-    pub(crate) fn take_lock(&self, dir: InodeNumber, name: &EntryName) -> bool {
+    pub fn take_lock(&self, dir: InodeNumber, name: &EntryName) -> bool {
         self.is_used.store(true, Ordering::Release);
         lock(&self.directories).put(dir, ());
         let is_merging = |commands: &mut GitCommands| commands.is_merging;
@@ -134,7 +134,7 @@ impl GitGate {
     }
 
     /// Notes that the local file at a name is gone, which may have been a lock.
-    pub(crate) fn release_lock(&self, dir: InodeNumber, name: &EntryName) {
+    pub fn release_lock(&self, dir: InodeNumber, name: &EntryName) {
         if !self.is_used() {
             return;
         }
@@ -148,7 +148,7 @@ impl GitGate {
     }
 
     /// Takes back a lock that could not be created. An older lock of that name may exist.
-    pub(crate) fn cancel_lock(&self, dir: InodeNumber, name: &EntryName) {
+    pub fn cancel_lock(&self, dir: InodeNumber, name: &EntryName) {
         let mut commands = lock(&self.commands);
         commands.locks.remove(&(dir, name.clone()));
         let now = Instant::now();
@@ -156,13 +156,13 @@ impl GitGate {
     }
 
     /// Notes that a lock in the git directory `git_dir` exists now.
-    pub(crate) fn confirm_lock(&self, dir: InodeNumber, name: &EntryName, git_dir: InodeNumber) {
+    pub fn confirm_lock(&self, dir: InodeNumber, name: &EntryName, git_dir: InodeNumber) {
         let key = (dir, name.clone());
         lock(&self.commands).locked_directories.insert(key, git_dir);
     }
 
     /// Returns whether git has a lock in a git directory.
-    pub(crate) fn is_locked(&self, git_dir: InodeNumber) -> bool {
+    pub fn is_locked(&self, git_dir: InodeNumber) -> bool {
         let commands = lock(&self.commands);
         commands
             .locked_directories
@@ -171,7 +171,7 @@ impl GitGate {
     }
 
     /// Notes the thread that has just created a file, if that file is a lock.
-    pub(crate) fn note_creator(&self, dir: InodeNumber, name: EntryName, thread: u32) {
+    pub fn note_creator(&self, dir: InodeNumber, name: EntryName, thread: u32) {
         let mut commands = lock(&self.commands);
         if commands.locks.contains_key(&(dir, name)) {
             commands.threads.insert(thread, Instant::now());
@@ -179,17 +179,18 @@ impl GitGate {
     }
 
     /// Returns whether the next commit should wait for a command.
-    pub(crate) fn delays_commit(&self) -> bool {
+    pub fn delays_commit(&self) -> bool {
         self.is_used() && lock(&self.commands).delays_commit(Instant::now(), is_thread_alive)
     }
 
-    pub(crate) fn is_commit_waiting(&self) -> bool {
+    /// Returns whether a commit waits for a command.
+    pub fn is_commit_waiting(&self) -> bool {
         self.is_used() && lock(&self.commands).commit_waits_since.is_some()
     }
 
     /// Waits until no command runs, and keeps new locks waiting. If commands follow each other
     /// without a pause, the merge takes the gap between two locks.
-    pub(crate) fn close(&self) -> ClosedGitGate<'_> {
+    pub fn close(&self) -> ClosedCommandGate<'_> {
         let began = Instant::now();
         loop {
             let mut commands = lock(&self.commands);
@@ -199,7 +200,7 @@ impl GitGate {
             let is_in_gap = commands.is_merging && commands.locks.is_empty();
             if !is_running || is_in_gap || now >= began + 2 * COMMAND_PATIENCE {
                 commands.is_merging = true;
-                return ClosedGitGate(self);
+                return ClosedCommandGate(self);
             }
             drop(commands);
             std::thread::sleep(COMMAND_POLL_INTERVAL);

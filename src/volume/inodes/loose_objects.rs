@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::FileId;
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::{CommandGate, directory_above_objects};
 
-use super::git_gate::GitGate;
 use super::inode::{InodeNumber, VolumeInode};
 use super::inode_table::InodeTable;
 use super::uncommitted::WritePosition;
@@ -23,10 +23,10 @@ const BATCH_BYTES: u64 = 16 << 20;
 
 /// The uncommitted changes below `objects` of the git directories in which git has a lock.
 #[derive(Debug, Default)]
-pub(crate) struct GitObjectBatch {
+pub(crate) struct LooseObjectBatch {
     /// The objects, their temporary files and their directories.
     files: HashSet<FileId>,
-    git_dirs: BTreeSet<InodeNumber>,
+    control_dirs: BTreeSet<InodeNumber>,
     /// The time of the first change.
     since: Option<Instant>,
     checked: CheckedWrites,
@@ -40,11 +40,11 @@ struct CheckedWrites {
     bytes: u64,
 }
 
-impl GitObjectBatch {
+impl LooseObjectBatch {
     /// Returns whether the batch is young, and git still has its locks.
-    fn may_wait(&self, gate: &GitGate, now: Instant) -> bool {
+    fn may_wait(&self, gate: &CommandGate, now: Instant) -> bool {
         self.since.is_some_and(|since| now < since + BATCH_WAIT)
-            && self.git_dirs.iter().all(|dir| gate.is_locked(*dir))
+            && self.control_dirs.iter().all(|dir| gate.is_locked(*dir))
     }
 
     /// Ends the batch after a plan that has not waited for it. The files that stay for another reason begin the next one.
@@ -59,28 +59,18 @@ impl GitObjectBatch {
     }
 }
 
-/// Returns whether a name is that of one of the 256 directories with loose objects.
-fn is_fan_out_name(name: &[u8]) -> bool {
-    name.len() == 2 && name.iter().all(u8::is_ascii_hexdigit)
-}
-
 impl InodeTable {
-    /// Returns the directory above `objects`, for that directory, for the directories of loose objects, and for their files.
+    /// Returns the control directory among whose loose objects an inode is.
     fn directory_above_objects(&self, inode: &VolumeInode) -> Option<InodeNumber> {
         let dirs = self.with_ancestors(inode.ino);
         let dirs = dirs.skip(usize::from(inode.kind != FileKind::Dir));
-        let mut places = dirs.filter_map(|dir| dir.place.as_ref());
-        let mut place = places.next()?;
-        if is_fan_out_name(place.1.as_bytes()) {
-            place = places.next()?;
-        }
-        (place.1.as_bytes() == b"objects").then_some(place.0)
+        directory_above_objects(dirs.filter_map(|dir| dir.place.as_ref()))
     }
 
     /// Adds the files of a journal entry to the batch if the entry changes only loose objects under a lock of git.
-    pub(crate) fn note_git_objects(
+    pub(crate) fn note_loose_objects(
         &mut self,
-        gate: &GitGate,
+        gate: &CommandGate,
         changes: &[RecordChange],
         now: Instant,
     ) {
@@ -90,27 +80,27 @@ impl InodeTable {
         // A change of a name sets the time of its directory, so the inodes include each changed directory.
         let ids = || changes.iter().filter_map(RecordChange::id);
         let inodes = ids().filter_map(|id| self.inodes.get(self.by_id.get(&id)?));
-        let mut git_dirs = inodes.map(|inode| self.directory_above_objects(inode));
-        let Some(Some(git_dir)) = git_dirs.next() else {
+        let mut control_dirs = inodes.map(|inode| self.directory_above_objects(inode));
+        let Some(Some(control_dir)) = control_dirs.next() else {
             return;
         };
-        if !git_dirs.all(|other| other == Some(git_dir)) || !gate.is_locked(git_dir) {
+        if !control_dirs.all(|other| other == Some(control_dir)) || !gate.is_locked(control_dir) {
             return;
         }
 
-        let batch = &mut self.git_objects;
+        let batch = &mut self.loose_objects;
         batch.files.extend(ids());
-        batch.git_dirs.insert(git_dir);
+        batch.control_dirs.insert(control_dir);
         batch.since.get_or_insert(now);
     }
 
     /// Returns the files of the batch if they are to wait for further objects.
-    pub(crate) fn waiting_git_objects(
+    pub(crate) fn waiting_loose_objects(
         &self,
-        gate: &GitGate,
+        gate: &CommandGate,
         now: Instant,
     ) -> Option<&HashSet<FileId>> {
-        let batch = &self.git_objects;
+        let batch = &self.loose_objects;
         if !batch.may_wait(gate, now) {
             return None;
         }
@@ -125,14 +115,14 @@ impl InodeTable {
         let mut above_others = changed
             .filter(|inode| !is_object(inode))
             .flat_map(|inode| self.with_ancestors(inode.ino));
-        let is_relied_on = above_others.any(|dir| batch.git_dirs.contains(&dir.ino));
+        let is_relied_on = above_others.any(|dir| batch.control_dirs.contains(&dir.ino));
         (bytes < BATCH_BYTES && !is_relied_on).then_some(&batch.files)
     }
 
     /// Returns whether all uncommitted changes are objects that wait. The worker asks this many times a second, and
     /// holds up the folder meanwhile, so each finished write is examined only once.
-    pub(crate) fn has_only_waiting_git_objects(&mut self, gate: &GitGate, now: Instant) -> bool {
-        let batch = &self.git_objects;
+    pub(crate) fn has_only_waiting_objects(&mut self, gate: &CommandGate, now: Instant) -> bool {
+        let batch = &self.loose_objects;
         if !batch.may_wait(gate, now) {
             return false;
         }
@@ -161,7 +151,7 @@ impl InodeTable {
                 };
             }
         }
-        self.git_objects.checked = checked;
+        self.loose_objects.checked = checked;
         bytes < BATCH_BYTES
     }
 }

@@ -5,38 +5,34 @@ use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::time::Instant;
 
-use cellfs_base::id::{FileId, Oid};
+use cellfs_base::id::{FileId, InodeNumber, Oid};
 use cellfs_base::name::EntryName;
 use lru::LruCache;
 use serde::{Deserialize, Serialize};
 
-use super::inode::InodeNumber;
-use super::locks::{FileLock, LockFamily, LockTable};
-
 /// The bytes of a database that SQLite locks, according to SQLite's file format.
-const LOCK_BYTES: Range<u64> = 0x4000_0000..0x4000_0200;
+pub const LOCK_BYTES: Range<u64> = 0x4000_0000..0x4000_0200;
+/// The byte of a database that SQLite locks before it writes a rollback journal.
+pub const RESERVED_BYTE: u64 = 0x4000_0001;
+/// The first byte of the range that SQLite locks exclusively before it writes a database.
+pub const EXCLUSIVE_BYTE: u64 = 0x4000_0002;
+/// The byte of the shared memory that SQLite locks during a checkpoint.
+pub const CHECKPOINT_BYTE: u64 = 121;
 
 const WRITTEN_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not 0");
 
-/// Returns whether a lock is one of those that SQLite takes on a database.
-pub(crate) fn is_sqlite_lock(lock: &FileLock) -> bool {
-    lock.family == LockFamily::Range
-        && LOCK_BYTES.contains(&lock.start)
-        && LOCK_BYTES.contains(&lock.end)
-}
-
 /// What programs have done to a database since its last commit.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct DatabaseActivity {
+pub struct DatabaseActivity {
     /// A program may have written a transaction.
-    pub(crate) has_work: bool,
+    pub has_work: bool,
     /// A program has locked the database while a log had content, and so may have applied the log.
-    pub(crate) applies_log: bool,
+    pub applies_log: bool,
 }
 
 /// The thread that prepares a database for the next transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum CatchUpStage {
+pub enum CatchUpStage {
     /// No thread runs.
     #[default]
     Idle,
@@ -48,7 +44,7 @@ pub(crate) enum CatchUpStage {
 
 /// The change counters of the versions whose pages connections may have cached.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) enum CachedVersions {
+pub enum CachedVersions {
     /// No connection has locked the database.
     #[default]
     Nothing,
@@ -60,7 +56,7 @@ pub(crate) enum CachedVersions {
 
 impl CachedVersions {
     /// Adds the version `counter`, which one of `connections` has locked.
-    pub(crate) fn after_lock(self, counter: u32, connections: u32) -> Self {
+    pub fn after_lock(self, counter: u32, connections: u32) -> Self {
         match self {
             _ if connections == 1 => Self::Only(counter),
             Self::Nothing => Self::UpTo(counter),
@@ -69,7 +65,7 @@ impl CachedVersions {
     }
 
     /// Returns whether a connection could take the version `counter` for the one that it has cached.
-    pub(crate) fn may_include(self, counter: u32) -> bool {
+    pub fn may_include(self, counter: u32) -> bool {
         match self {
             Self::Nothing => false,
             Self::Only(cached) => counter == cached,
@@ -82,7 +78,7 @@ impl CachedVersions {
 ///
 /// SQLite compares the counters only for equality, so the altered header describes the same database.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CounterMask([u8; 4]);
+pub struct CounterMask([u8; 4]);
 
 impl CounterMask {
     /// Where the header has the change counter, the counter of the schema, and the copy of the change counter that
@@ -90,7 +86,7 @@ impl CounterMask {
     const OFFSETS: [u64; 3] = [24, 40, 92];
 
     /// Returns a mask that differs between the versions of a database.
-    pub(crate) fn for_version(blob: &Oid) -> Self {
+    pub fn for_version(blob: &Oid) -> Self {
         let mut mask = blob.as_bytes().first_chunk().copied().unwrap_or([0; 4]);
         // Real counters are small, and the schema's counter is signed.
         mask[0] = 0x40 | mask[0] & 0x1f;
@@ -98,12 +94,12 @@ impl CounterMask {
     }
 
     /// Returns whether a write at this offset can replace the counters.
-    pub(crate) fn is_overwritten_at(at: u64) -> bool {
+    fn is_overwritten_at(at: u64) -> bool {
         at <= Self::OFFSETS[0]
     }
 
     /// Alters `bytes`, which were read at the offset `at`.
-    pub(crate) fn apply(self, at: u64, bytes: &mut [u8]) {
+    pub fn apply(self, at: u64, bytes: &mut [u8]) {
         for start in Self::OFFSETS {
             for (offset, addend) in (start..).zip(self.0) {
                 let index = offset
@@ -119,46 +115,53 @@ impl CounterMask {
 
 /// How far the open inode of a database has followed the versions of other nodes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct DatabaseProgress {
+pub struct DatabaseProgress {
     /// The inode cannot take the view's version yet, and keeps its name while it is open.
-    pub(crate) is_held: bool,
+    pub is_held: bool,
     /// The kernel may still cache pages of an earlier version.
-    pub(crate) has_old_pages: bool,
+    pub has_old_pages: bool,
     /// The kernel may still have another inode at the database's name.
-    pub(crate) has_old_name: bool,
+    pub has_old_name: bool,
     /// Set while connections could take the inode's version for one that they have cached.
-    pub(crate) mask: Option<CounterMask>,
+    pub mask: Option<CounterMask>,
     /// How many connections the inode had at its last lock, if it was locked since it took a version.
-    pub(crate) connections_at_lock: Option<u32>,
+    pub connections_at_lock: Option<u32>,
     /// What connections may have cached before that.
-    pub(crate) cached: CachedVersions,
-    pub(crate) stage: CatchUpStage,
+    pub cached: CachedVersions,
+    /// What the thread that catches up is doing.
+    pub stage: CatchUpStage,
 }
 
+/// A database that a program has locked, or has open for writing.
 #[derive(Debug)]
-pub(crate) struct OpenDatabase {
-    pub(crate) dir: InodeNumber,
-    pub(crate) name: EntryName,
+pub struct OpenDatabase {
+    /// The directory of the database.
+    pub dir: InodeNumber,
+    /// The name of the database.
+    pub name: EntryName,
     /// Since when new transactions wait.
-    pub(crate) paused_at: Option<Instant>,
+    pub paused_at: Option<Instant>,
     /// When the running commit took the files.
-    pub(crate) taken_at: Option<Instant>,
-    pub(crate) rests_until: Instant,
+    pub taken_at: Option<Instant>,
+    /// No commit holds the program up again before this time.
+    pub rests_until: Instant,
     /// The journals and logs since the last commit. Their deletion must not be committed alone.
-    pub(crate) sidecars: BTreeSet<FileId>,
-    pub(crate) activity: DatabaseActivity,
+    pub sidecars: BTreeSet<FileId>,
+    /// What programs have done since the last commit.
+    pub activity: DatabaseActivity,
     /// The holder of the lock has written pages that no journal on the disk can take back, and has not synced them.
-    pub(crate) has_unlogged_writes: bool,
+    pub has_unlogged_writes: bool,
     /// The databases that a program has locked for writing together with this one, since the last commit.
-    pub(crate) partners: BTreeSet<InodeNumber>,
-    pub(crate) progress: DatabaseProgress,
+    pub partners: BTreeSet<InodeNumber>,
+    /// How far the inode has followed other nodes.
+    pub progress: DatabaseProgress,
     /// A program had a lock in the previous process, and its mount has not restored the lock yet.
-    pub(crate) awaits_lock: bool,
+    pub awaits_lock: bool,
 }
 
 /// An open database during a restart in place. The next process commits and merges before it has the mounts and their locks.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct HandedDatabase {
+pub struct HandedDatabase {
     ino: InodeNumber,
     dir: InodeNumber,
     name: EntryName,
@@ -166,7 +169,8 @@ pub(crate) struct HandedDatabase {
 }
 
 impl OpenDatabase {
-    pub(crate) fn new(dir: InodeNumber, name: EntryName) -> Self {
+    /// Returns a database that no program has changed.
+    pub fn new(dir: InodeNumber, name: EntryName) -> Self {
         Self {
             dir,
             name,
@@ -181,32 +185,47 @@ impl OpenDatabase {
             awaits_lock: false,
         }
     }
+
+    /// Notes a write at the offset `at`, which may apply a log, or have a log that can take it back.
+    pub fn note_write(&mut self, at: u64, is_from_log: bool, is_logged: bool) {
+        self.activity.has_work |= !is_from_log;
+        self.has_unlogged_writes |= !is_logged;
+        if self.progress.mask.is_some() && CounterMask::is_overwritten_at(at) {
+            if is_from_log {
+                // A rollback brings counters back that still need the mask, and the kernel has cached them without it.
+                self.progress.has_old_pages = true;
+            } else {
+                self.progress.mask = None;
+            }
+        }
+    }
 }
 
 /// The databases that programs on this node use.
 #[derive(Debug)]
-pub(crate) struct DatabaseTable {
-    pub(crate) open: HashMap<InodeNumber, OpenDatabase>,
+pub struct DatabaseTable {
+    /// The databases by their inodes.
+    pub open: HashMap<InodeNumber, OpenDatabase>,
     /// The open files that another node has changed before any lock. One may be a connection without a statement.
-    pub(crate) never_locked: HashSet<InodeNumber>,
+    pub never_locked: HashSet<InodeNumber>,
     /// The databases that this node has written.
-    pub(crate) written: LruCache<FileId, ()>,
+    pub written: LruCache<FileId, ()>,
 }
 
 impl DatabaseTable {
     /// Lists the open databases for the next process.
-    pub(crate) fn hand_over(&self, locks: &LockTable) -> Vec<HandedDatabase> {
+    pub fn hand_over(&self, is_locked: impl Fn(InodeNumber) -> bool) -> Vec<HandedDatabase> {
         let describe = |(ino, database): (&InodeNumber, &OpenDatabase)| HandedDatabase {
             ino: *ino,
             dir: database.dir,
             name: database.name.clone(),
-            is_locked: locks.on(*ino).iter().any(is_sqlite_lock),
+            is_locked: is_locked(*ino),
         };
         self.open.iter().map(describe).collect()
     }
 
     /// Continues with the open databases of the previous process.
-    pub(crate) fn take_over(&mut self, databases: Vec<HandedDatabase>) {
+    pub fn take_over(&mut self, databases: Vec<HandedDatabase>) {
         for handed in databases {
             let mut database = OpenDatabase::new(handed.dir, handed.name);
             database.awaits_lock = handed.is_locked;
@@ -215,19 +234,19 @@ impl DatabaseTable {
     }
 
     /// Returns the mask for the reads of an inode.
-    pub(crate) fn mask_of(&self, ino: InodeNumber) -> Option<CounterMask> {
+    pub fn mask_of(&self, ino: InodeNumber) -> Option<CounterMask> {
         self.open.get(&ino)?.progress.mask
     }
 
     /// Notes that no connection has cached anything of an inode any more.
-    pub(crate) fn note_last_close(&mut self, ino: InodeNumber) {
+    pub fn note_last_close(&mut self, ino: InodeNumber) {
         if let Some(database) = self.open.get_mut(&ino) {
             database.progress.mask = None;
         }
     }
 
     /// Notes an `fsync`. SQLite syncs a database only when a transaction has written all its pages.
-    pub(crate) fn note_sync(&mut self, ino: InodeNumber) {
+    pub fn note_sync(&mut self, ino: InodeNumber) {
         if let Some(database) = self.open.get_mut(&ino) {
             database.has_unlogged_writes = false;
         }

@@ -1,4 +1,4 @@
-//! Saves, opens and overwrites git's index, whose bytes differ between nodes; see [`crate::git_index`].
+//! Saves, opens and overwrites git's index, whose bytes differ between nodes; see [`crate::local_index`].
 //!
 //! Invariant: a program that writes into an index changes the bytes that it has read. Threads: any that may block.
 
@@ -7,20 +7,18 @@ use std::os::unix::fs::MetadataExt;
 use cellfs_base::clock;
 use cellfs_model::merge::visible::EntryRole;
 use cellfs_model::record::change::MetadataUpdate;
-use cellfs_programs::git::index_stat::{INDEX_NAME, IndexBytes};
+use cellfs_programs::{INDEX_NAME, IndexBytes, IndexedCheckout, NEXT_INDEX_NAME, fits_in_memory};
 
 use super::local_files::to_time_ns;
 use super::patches::{replace_content, set_fields};
 use super::{FolderName, FsResult, VolumeFs, save, stale_entry};
 use crate::error::VolumeError;
-use crate::git_index::{IndexedCheckout, SavedIndex, fits_in_memory};
 use crate::inodes::index_form::{IndexForm, LocalIndex};
 use crate::inodes::inode::{ChildEntry, InodeAttr, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, null_oid};
 use crate::journal::JournalPatch;
 use crate::local::LeavingFile;
-
-const INDEX_LOCK_NAME: &[u8] = b"index.lock";
+use crate::local_index::SavedIndex;
 
 /// An index that git is renaming into place.
 pub(super) struct IndexSave {
@@ -61,7 +59,7 @@ impl VolumeFs {
             return Ok(None);
         }
         let owner = [self.owner.uid, self.owner.gid];
-        self.volume.git_indexes().find_checkout(dir, owner)
+        self.volume.local_indexes().find_checkout(dir, owner)
     }
 
     /// Reads the local file of a rename, if git saves an index that has a shared form.
@@ -70,7 +68,7 @@ impl VolumeFs {
         file: &LeavingFile,
         [from, to]: [FolderName<'_>; 2],
     ) -> FsResult<Option<IndexSave>> {
-        let is_index = from.name.as_bytes() == INDEX_LOCK_NAME
+        let is_index = from.name.as_bytes() == NEXT_INDEX_NAME
             && to.name.as_bytes() == INDEX_NAME
             && from.dir == to.dir
             && file.metadata.is_file();
@@ -107,7 +105,7 @@ impl VolumeFs {
             checkout,
             written: self
                 .volume
-                .git_indexes()
+                .local_indexes()
                 .hold_index_bytes(index.into_bytes(), mtime)?,
             mtime,
             shared,
@@ -120,7 +118,7 @@ impl VolumeFs {
         let shared = std::mem::take(&mut save.shared);
         let content = self
             .volume
-            .git_indexes()
+            .local_indexes()
             .hold_index_bytes(shared, save.mtime)?;
         if let Some(overlay) = content.overlay() {
             self.volume.sync_overlay(overlay)?;
@@ -254,9 +252,9 @@ impl VolumeFs {
         let Some(shared) = index.filter(IndexBytes::is_shared) else {
             return Ok(None);
         };
-        let filled = self.volume.git_indexes().fill_index(&checkout, &shared)?;
+        let filled = self.volume.local_indexes().fill_index(&checkout, &shared)?;
         filled
-            .map(|bytes| self.volume.git_indexes().hold_index_bytes(bytes, mtime))
+            .map(|bytes| self.volume.local_indexes().hold_index_bytes(bytes, mtime))
             .transpose()
     }
 
@@ -283,7 +281,7 @@ impl VolumeFs {
         // A saved index shares its overlay file with `SavedIndexes`, which must not see the writes.
         let bytes = self.volume.read(&local.content, 0, u32::MAX)?;
         let mtime = self.volume.lock().inode(ino)?.readable_mtime();
-        let content = self.volume.git_indexes().hold_index_bytes(bytes, mtime)?;
+        let content = self.volume.local_indexes().hold_index_bytes(bytes, mtime)?;
         if let Some(overlay) = content.overlay() {
             self.volume.sync_overlay(overlay)?;
         }

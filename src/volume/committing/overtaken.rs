@@ -4,46 +4,39 @@
 //! would show no concurrent change. The node therefore commits the program's writes before the merge, and tells the
 //! next commit that changes the store. Ordered directories are exempt. Threads: the volume's, without the lock.
 
-use std::collections::{BTreeMap, HashSet};
-use std::time::{Duration, Instant};
+use std::collections::HashSet;
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::record::state::RecordState;
-use cellfs_programs::stores::find_changed_in_use;
-use cellfs_programs::stores::finder::{StoreFinder, StorePlace};
-use cellfs_programs::stores::formats::MemberPart;
+use cellfs_programs::OvertakenGroup;
+use cellfs_programs::find_changed_in_use;
 use cellfs_storage::git::objects::{LayeredStore, ObjectStore};
 
 use super::demand::DemandScope;
 use super::plan::CommitPurpose;
 use super::worker::VolumeWorker;
-use crate::history::stores::OvertakenStore;
 use crate::history::view::View;
 use crate::history::writer::CommitWriter;
 use crate::inodes::inode::InodeNumber;
 use crate::{Volume, VolumeResult};
 
-/// The kernel reports the last close of a file after the program has ended.
-const CLOSE_REPORTED_WITHIN: Duration = Duration::from_secs(1);
-const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
 /// A store that a merge changes, with the files of it that programs are writing.
 #[derive(Debug)]
-pub(super) struct StoreInUse {
-    store: OvertakenStore,
+pub(super) struct GroupInUse {
+    group: OvertakenGroup,
     files: HashSet<InodeNumber>,
     /// The paths of those files that have uncommitted content.
     uncommitted: Vec<VolumePath>,
 }
 
 /// Lists the stores that differ between a view and the state `new`, and that a program is writing. `stage` has the objects of both.
-pub(super) fn find_stores_in_use(
+pub(super) fn find_groups_in_use(
     volume: &Volume,
     old: &View,
     stage: &dyn ObjectStore,
     new: &RecordState,
-) -> VolumeResult<Vec<StoreInUse>> {
+) -> VolumeResult<Vec<GroupInUse>> {
     if volume.lock().written_inodes().next().is_none() {
         return Ok(Vec::new());
     }
@@ -60,8 +53,8 @@ pub(super) fn find_stores_in_use(
             continue;
         };
         let heads = old.head_ids();
-        let mut used = StoreInUse {
-            store: OvertakenStore {
+        let mut used = GroupInUse {
+            group: OvertakenGroup {
                 identity,
                 heads,
                 lacks_log,
@@ -76,7 +69,7 @@ pub(super) fn find_stores_in_use(
             .filter_map(|ino| table.inodes.get(&ino));
         for inode in inodes.filter(|inode| inode.lease.is_none()) {
             let mut paths = table.list_paths(inode)?;
-            paths.retain(|path| place.part_of(path) == Some(MemberPart::Data));
+            paths.retain(|path| place.has_data_at(path));
             used.files.extend(paths.first().map(|_| inode.ino));
             if table.is_dirty(inode.ino) {
                 used.uncommitted.extend(paths);
@@ -91,93 +84,59 @@ pub(super) fn find_stores_in_use(
     Ok(in_use)
 }
 
-/// Like [`find_stores_in_use`], for a view that a merge has made.
+/// Like [`find_groups_in_use`], for a view that a merge has made.
 pub(super) fn find_merged_in_use(
     volume: &Volume,
     old: &View,
     new: &View,
-) -> VolumeResult<Vec<StoreInUse>> {
+) -> VolumeResult<Vec<GroupInUse>> {
     let both = LayeredStore::new(old.stage.clone(), new.stage.clone());
-    find_stores_in_use(volume, old, &both, &new.state)
+    find_groups_in_use(volume, old, &both, &new.state)
 }
 
-/// Makes the next commit that changes one of `stores` list it as unsettled.
-pub(super) fn note_overtaken(volume: &Volume, stores: Vec<StoreInUse>) {
+/// Makes the next commit that changes one of `groups` list it as unsettled.
+pub(super) fn note_overtaken(volume: &Volume, groups: Vec<GroupInUse>) {
     let mut table = volume.lock();
-    for StoreInUse { store, files, .. } in stores {
-        table.store_writers.note_overtaken(store, files);
+    for GroupInUse { group, files, .. } in groups {
+        table.open_writers.note_overtaken(group, files);
     }
 }
 
-/// Returns a member of a store that a program has open.
+/// Returns the first path of an open file that `is_wanted`.
 ///
 /// # Errors
 /// Fails if the view cannot be read.
-pub fn find_open_member(volume: &Volume, place: &StorePlace) -> VolumeResult<Option<VolumePath>> {
+pub fn find_open_path(
+    volume: &Volume,
+    is_wanted: impl Fn(&VolumePath) -> bool,
+) -> VolumeResult<Option<VolumePath>> {
     let table = volume.lock();
     let open = table.inodes.values().filter(|inode| inode.opens > 0);
     for inode in open.filter(|inode| inode.kind.has_bytes()) {
-        let mut paths = table.list_paths(inode)?.into_iter();
-        if let Some(path) = paths.find(|path| place.part_of(path).is_some()) {
+        if let Some(path) = table.list_paths(inode)?.into_iter().find(&is_wanted) {
             return Ok(Some(path));
         }
     }
     Ok(None)
 }
 
-/// Lists the replicated stores of which some data is local, each with one such path.
-///
-/// # Errors
-/// Fails on an I/O or object store error.
-pub fn find_local_data(volume: &Volume) -> VolumeResult<Vec<(VolumePath, StorePlace)>> {
-    let view = volume.view();
-    let mut finder = StoreFinder::new(volume.gather_evidence(&view).0);
-    let mut found = BTreeMap::new();
-    for path in volume
-        .local_entries()?
-        .into_iter()
-        .filter_map(|entry| entry.path)
-    {
-        // A store whose own file is local is not replicated at all.
-        let store = finder.store_of(&path)?.filter(|store| store.path != path);
-        if let Some(store) = store.filter(|store| store.part_of(&path) == Some(MemberPart::Data))
-            && finder.has_data(&store)?
-        {
-            found.entry(store.path.clone()).or_insert((path, store));
-        }
-    }
-    Ok(found.into_values().collect())
-}
-
-/// Gives a program that has just ended the time to be seen closing a store.
-///
-/// # Errors
-/// See [`find_open_member`].
-pub fn await_closed_store(volume: &Volume, place: &StorePlace) -> VolumeResult<()> {
-    let deadline = Instant::now() + CLOSE_REPORTED_WITHIN;
-    while find_open_member(volume, place)?.is_some() && Instant::now() < deadline {
-        std::thread::sleep(CLOSE_POLL_INTERVAL);
-    }
-    Ok(())
-}
-
 impl VolumeWorker<'_> {
     /// Lists the overtaken stores as unsettled, because the next process would not know them.
-    pub(crate) fn commit_overtaken_stores(&mut self) -> VolumeResult<()> {
-        let overtaken = self.volume.lock().gather_store_evidence().overtaken;
-        if overtaken.iter().all(|store| store.lacks_log) {
+    pub(crate) fn commit_overtaken_groups(&mut self) -> VolumeResult<()> {
+        let overtaken = self.volume.lock().gather_group_evidence().overtaken;
+        if overtaken.iter().all(|group| group.lacks_log) {
             return Ok(());
         }
         let view = self.volume.view();
         let mut next = self.next_commit(&view);
-        next.stores.overtaken = overtaken;
-        next.stores.is_last_chance = true;
+        next.evidence.overtaken = overtaken;
+        next.evidence.is_last_chance = true;
         self.install(&view, &view.new_stage(), next)
     }
 
-    /// Commits the writes to `stores`, so that they belong to this node's side. Returns whether there were any.
-    pub(super) fn commit_stores(&mut self, stores: &[StoreInUse]) -> bool {
-        let paths = Vec::from_iter(stores.iter().flat_map(|store| &store.uncommitted).cloned());
+    /// Commits the writes to `groups`, so that they belong to this node's side. Returns whether there were any.
+    pub(super) fn commit_groups(&mut self, groups: &[GroupInUse]) -> bool {
+        let paths = Vec::from_iter(groups.iter().flat_map(|group| &group.uncommitted).cloned());
         if paths.is_empty() {
             return false;
         }

@@ -5,104 +5,60 @@
 //! A store is known by ids, and therefore stays closed through a move that is not committed yet.
 //! Threads: any that may block, without the lock of the inode table.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use cellfs_base::id::{FileId, Oid};
+use cellfs_base::id::Oid;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::EntryRole;
-use cellfs_programs::stores::contents::StoreContents;
-use cellfs_programs::stores::finder::StorePlace;
-use cellfs_programs::stores::formats::{MemberPart, StoreFormat};
+use cellfs_programs::UnsettledFiles;
 
 use super::inode::InodeNumber;
 use super::inode_table::InodeTable;
 use crate::error::VolumeError;
-use crate::history::store::VolumeStore;
 use crate::history::view::{HeadInfo, View};
 use crate::{Volume, VolumeResult};
 
 /// The view that the folders show, and the next one.
 const KNOWN_VIEWS_MAX: usize = 2;
 
-/// The unsettled stores of one view.
-#[derive(Debug, Default)]
-struct MixedStoreIds {
-    directories: HashMap<FileId, &'static StoreFormat>,
-    /// The data of the stores that are a file with its logs.
-    files: HashSet<FileId>,
-}
-
-impl MixedStoreIds {
-    /// Returns `None` if the view has no unsettled store.
-    fn read(store: &VolumeStore, view: &View) -> VolumeResult<Option<Self>> {
-        let at = IntentContext {
-            src: store.source(view),
-            state: &view.state,
-        };
-        let mut found = None;
-        for unsettled in store.list_unsettled(view)? {
-            let ids: &mut Self = found.get_or_insert_default();
-            let format = unsettled.identity.widest_format();
-            let path = unsettled.identity.path();
-            if format.is_directory() {
-                let dirs = at.directory_ids(&path.names())?;
-                ids.directories
-                    .extend(dirs.into_iter().map(|dir| (dir, format)));
-            } else {
-                let contents = StoreContents::read(at, &StorePlace { format, path })?;
-                ids.files
-                    .extend(contents.data().map(|member| member.entry.id()));
-            }
-        }
-        Ok(found)
-    }
-
-    /// Returns whether an inode is data of one of the stores. The kernel does not say by which of its names a file is opened.
-    fn contains(&self, table: &InodeTable, ino: InodeNumber) -> bool {
-        table.inodes.get(&ino).is_some_and(|inode| {
-            let mut places = inode.places();
-            inode.shown.role == EntryRole::Main && self.files.contains(&inode.id())
-                || places.any(|(dir, name)| self.has_name(table, dir, name))
-        })
-    }
-
-    fn has_name(&self, table: &InodeTable, dir: InodeNumber, name: &EntryName) -> bool {
+/// Returns whether an inode is among `files`. The kernel does not say by which of its names a file is opened.
+fn is_unsettled(files: &UnsettledFiles, table: &InodeTable, ino: InodeNumber) -> bool {
+    let is_data_at = |(dir, name): (InodeNumber, &EntryName)| {
         table.with_ancestors(dir).enumerate().any(|(depth, top)| {
-            let mut ids = top.shown.dirs.iter();
-            let Some(&format) = ids.find_map(|id| self.directories.get(id)) else {
+            let Some(group) = files.find_directory(&top.shown.dirs) else {
                 return false;
             };
             let between = table.with_ancestors(dir).take(depth);
             let places = between.filter_map(|inner| inner.place.as_ref());
             let mut names = Vec::from_iter(places.map(|(_, name)| name.clone()));
             names.reverse();
-            let place = StorePlace {
-                format,
-                path: VolumePath::default(),
-            };
-            place.part_of(&VolumePath::from_names(&names).join(name)) == Some(MemberPart::Data)
+            group.has_data_at(&VolumePath::from_names(&names).join(name))
         })
-    }
+    };
+    table.inodes.get(&ino).is_some_and(|inode| {
+        inode.shown.role == EntryRole::Main && files.has_file(inode.id())
+            || inode.places().any(is_data_at)
+    })
 }
 
 /// The unsettled stores of the latest views.
 #[derive(Debug, Default)]
-pub(crate) struct MixedStoreCache {
+pub(crate) struct UnsettledCache {
     /// The refs of a single head whose note lists no store. Most commits keep the refs.
     settled_refs: Option<Oid>,
     /// The latest first.
-    known: VecDeque<(Arc<Vec<HeadInfo>>, MixedStoreIds)>,
+    known: VecDeque<(Arc<Vec<HeadInfo>>, UnsettledFiles)>,
 }
 
-impl MixedStoreCache {
+impl UnsettledCache {
     fn is_settled(&self, view: &View) -> bool {
         matches!(&view.heads[..], [only] if self.settled_refs == Some(only.state.refs))
     }
 
-    fn find(&self, view: &View) -> Option<&MixedStoreIds> {
+    fn find(&self, view: &View) -> Option<&UnsettledFiles> {
         let wanted = || view.heads.iter().map(|head| head.id);
         let mut known = self.known.iter();
         let found = known.find(|(heads, _)| heads.iter().map(|head| head.id).eq(wanted()));
@@ -114,9 +70,17 @@ impl MixedStoreCache {
 fn learn_view<T>(
     volume: &Volume,
     view: &View,
-    inspect: impl FnOnce(&InodeTable, &MixedStoreIds) -> T,
+    inspect: impl FnOnce(&InodeTable, &UnsettledFiles) -> T,
 ) -> T {
-    let read = || MixedStoreIds::read(&volume.store, view);
+    let read = || {
+        let src = volume.source(view);
+        let state = &view.state;
+        let unsettled = volume.store.list_unsettled(view)?;
+        VolumeResult::Ok(UnsettledFiles::read(
+            IntentContext { src, state },
+            &unsettled,
+        )?)
+    };
     let outcome = volume.repo().read_across_prunes(read);
     let is_settled = matches!(outcome, Ok(None));
     // A refusal would have to cover every file. The status reports the error.
@@ -128,7 +92,7 @@ fn learn_view<T>(
 
     let mut table = volume.lock();
     let answer = inspect(&table, &ids);
-    let cache = &mut table.mixed_stores;
+    let cache = &mut table.unsettled;
     match &view.heads[..] {
         [only] if is_settled => cache.settled_refs = Some(only.state.refs),
         _ => {
@@ -142,7 +106,7 @@ fn learn_view<T>(
 /// Lists the stores of the view that the folders are about to show.
 pub(crate) fn prepare_view(volume: &Volume, view: &View) {
     let table = volume.lock();
-    let is_known = table.mixed_stores.is_settled(view) || table.mixed_stores.find(view).is_some();
+    let is_known = table.unsettled.is_settled(view) || table.unsettled.find(view).is_some();
     drop(table);
     if !is_known && volume.mounts.count() > 0 {
         learn_view(volume, view, |_, _| ());
@@ -153,18 +117,18 @@ pub(crate) fn prepare_view(volume: &Volume, view: &View) {
 pub(crate) fn require_unmixed(volume: &Volume, ino: InodeNumber) -> VolumeResult<()> {
     let table = volume.lock();
     let view = table.unheld_view();
-    if table.mixed_stores.is_settled(view) {
+    if table.unsettled.is_settled(view) {
         return Ok(());
     }
-    let is_mixed = if let Some(ids) = table.mixed_stores.find(view) {
-        ids.contains(&table, ino)
+    let is_mixed = if let Some(ids) = table.unsettled.find(view) {
+        is_unsettled(ids, &table, ino)
     } else {
         let view = view.clone();
         drop(table);
-        learn_view(volume, &view, |table, ids| ids.contains(table, ino))
+        learn_view(volume, &view, |table, ids| is_unsettled(ids, table, ino))
     };
     if is_mixed {
-        return Err(VolumeError::MixedStore);
+        return Err(VolumeError::Unsettled);
     }
     Ok(())
 }

@@ -13,30 +13,22 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use bstr::ByteSlice;
 use cellfs_base::id::FileId;
 use cellfs_base::mount_table;
 use cellfs_base::name::EntryName;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible;
 use cellfs_model::record::change::RecordChange;
-use cellfs_programs::sqlite::JOURNAL_MAGIC;
+use cellfs_programs::{JOURNAL_MAGIC, main_database_of, split_journal};
 
-use crate::VolumeResult;
 use crate::committing::commit::CommitBatch;
 use crate::history::chain::CommitContext;
 use crate::history::paths::new_place;
 use crate::history::view::View;
 use crate::inodes::blobs::read_at;
 use crate::inodes::inode::InodeContent;
-use crate::local;
+use crate::{VolumeResult, local};
 
-/// The bytes after the path: its length, its checksum, and the magic number.
-const TRAILER_BYTES: usize = 16;
-/// The path follows a page number that no page has.
-const PAGE_NUMBER_BYTES: usize = 4;
-/// The name of a super-journal is that of the main database, this mark, and random digits.
-const SUPER_JOURNAL_MARK: &str = "-mj";
 /// A longer journal keeps the path, because its copy would need too much memory.
 const JOURNAL_BYTES_MAX: u64 = 256 << 20;
 
@@ -79,14 +71,6 @@ fn read_journal(data: &InodeContent) -> Option<Arc<Vec<u8>>> {
     }
 }
 
-/// Splits a journal into its pages and the path of its super-journal.
-fn split_journal(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (rest, trailer) = bytes.split_last_chunk::<TRAILER_BYTES>()?;
-    let path_len = usize::try_from(u32::from_be_bytes(*trailer.first_chunk()?)).ok()?;
-    let (rest, path) = rest.split_at(rest.len().checked_sub(path_len)?);
-    Some((rest.split_last_chunk::<PAGE_NUMBER_BYTES>()?.0, path))
-}
-
 /// Returns whether the super-journal at an absolute path exists, or may exist.
 fn is_unfinished(
     at: IntentContext<'_>,
@@ -103,10 +87,7 @@ fn is_unfinished(
                 || is_on_machine(path),
         )
     };
-    let database = path
-        .rsplit_once_str(SUPER_JOURNAL_MARK)
-        .map_or(path, |(database, _)| database);
-    Ok(exists(path)? || !exists(database)?)
+    Ok(exists(path)? || !exists(main_database_of(path))?)
 }
 
 /// Returns whether a file exists outside all folders. A folder may be waiting for this recovery, so none is asked.
@@ -159,29 +140,4 @@ fn is_replicated(
         changes.any(|change| matches!(change, RecordChange::Drop { id, .. } if id == file))
     };
     Ok(!files.iter().all(is_removed))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_journal_is_split_only_if_the_length_of_its_path_fits() {
-        let journal = |len: u32| {
-            [
-                &b"pagesPGNO/a-mj"[..],
-                &len.to_be_bytes(),
-                b"csum",
-                &JOURNAL_MAGIC,
-            ]
-            .concat()
-        };
-        assert_eq!(
-            split_journal(&journal(5)),
-            Some((&b"pages"[..], &b"/a-mj"[..]))
-        );
-        assert_eq!(split_journal(&journal(11)), None);
-        assert_eq!(split_journal(&journal(u32::MAX)), None);
-        assert_eq!(split_journal(&JOURNAL_MAGIC), None);
-    }
 }

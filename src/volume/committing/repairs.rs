@@ -1,4 +1,4 @@
-//! Supplies the states for the plans of [`cellfs_programs::git`], and admits heads in the
+//! Supplies the states for the plans of the [`RepairPlanner`], and admits heads in the
 //! order that those plans need.
 //!
 //! Invariant: a merge that changes a git directory adds one head, and happens between two git
@@ -8,14 +8,13 @@ use std::sync::Arc;
 
 use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
-use cellfs_base::stamp::{Hlc, Stamp};
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::join::MergeHead;
-use cellfs_model::record::change::{self, PENDING_DOT, RecordChange};
-use cellfs_model::record::commit;
+use cellfs_model::record::change::{self, PENDING_STAMP, RecordChange};
+use cellfs_model::record::model::TypedBlob;
 use cellfs_model::record::state::RecordState;
-use cellfs_programs::git::adopted::AdoptedRepository;
-use cellfs_programs::git::{self, JoinedStates, RepositoryPlanner};
+use cellfs_model::record::{RecordResult, commit};
+use cellfs_programs::{JoinedStates, RepairPlanner, differ_in_control_directory};
 use cellfs_storage::git::objects::{LayeredStore, MemoryStore, ObjectKind, ObjectStore};
 
 use super::worker::VolumeWorker;
@@ -25,13 +24,6 @@ use crate::history::lease_scope::LeaseResolver;
 use crate::history::view::{HeadInfo, View};
 use crate::history::writer::CommitWriter;
 use crate::{ChangeRequest, Volume, VolumeResult};
-
-/// Stands for the commit that is being planned.
-const PENDING_STAMP: Stamp = Stamp {
-    hlc: Hlc(u64::MAX),
-    branch: PENDING_DOT.branch,
-    seq: PENDING_DOT.seq,
-};
 
 /// The two sides whose repositories meet in a view.
 #[derive(Clone, Debug)]
@@ -60,6 +52,29 @@ impl MeetingSides {
             theirs: Box::new(theirs.clone()),
         })
     }
+
+    /// Plans the repairs of `merged`, the state in which the sides have met.
+    fn plan(
+        &self,
+        planner: RepairPlanner<'_>,
+        merged: RecordState,
+    ) -> RecordResult<Vec<RecordChange>> {
+        match self {
+            Self::Merge { ours, theirs } => {
+                let read = |id: &Oid| {
+                    commit::decode(planner.src.objs, id).map(|found| MergeHead::from(&found))
+                };
+                let our_heads: Result<Vec<_>, _> = ours.head_ids().iter().map(read).collect();
+                let sides = [ours.state, theirs.state];
+                let states = JoinedStates { sides, merged };
+                planner.plan_for_heads(&our_heads?, &read(&theirs.id)?, &states)
+            }
+            Self::LateWrites { base, sides } => {
+                let sides = sides.each_ref().map(|side| side.state);
+                planner.plan_for_states(base.state, &JoinedStates { sides, merged })
+            }
+        }
+    }
 }
 
 impl VolumeWorker<'_> {
@@ -72,21 +87,21 @@ impl VolumeWorker<'_> {
         let heads = derive::frontier_of(heads);
 
         // Without git on this node, closing the gate is cheaper than to compare the states.
-        if heads.len() <= 1 && !volume.git_gate.is_used() {
-            let _closed = volume.git_gate.close();
+        if heads.len() <= 1 && !volume.command_gate.is_used() {
+            let _closed = volume.command_gate.close();
             return self.merge_heads(ids);
         }
-        let mut changes_git = false;
+        let src = volume.source(&view);
+        let mut needs_plan = false;
         for head in &heads {
             let states = [&view.state, &head.state];
-            changes_git = changes_git
-                || git::differ_in_git_directory(volume.source(&view), &*volume.large, states)?;
+            needs_plan = needs_plan || differ_in_control_directory(src, &*volume.large, states)?;
         }
-        if !changes_git {
+        if !needs_plan {
             return self.merge_heads(ids);
         }
 
-        let _closed = volume.git_gate.close();
+        let _closed = volume.command_gate.close();
         self.commit_closed()?;
         for head in heads.iter().skip(1) {
             self.merge_heads(&[head.id])?;
@@ -98,7 +113,7 @@ impl VolumeWorker<'_> {
 impl Volume {
     /// Plans the changes that keep the repositories of `view` whole, to follow `earlier_changes` in
     /// one commit. `stage` is that of the commit, and gets the new blobs.
-    pub(super) fn plan_repositories(
+    pub(super) fn plan_repairs(
         &self,
         meeting: &MeetingSides,
         view: &View,
@@ -113,81 +128,74 @@ impl Volume {
         for other in earlier {
             all = Arc::new(LayeredStore::new(other.stage.clone(), all));
         }
-        let scratch = MemoryStore::over(all);
-        let dots = HeadAncestry::new(self.store.commit_context().objects, &view.heads);
-        let planner = RepositoryPlanner {
-            src: self.store.source_of(&scratch),
-            dots: &dots,
-            large: &*self.large,
-            mint_id: &|| self.lock().allocate_file_id(),
-            is_purged: &|(kind, blob)| self.remover.check_not_purged(kind, blob).is_err(),
-        };
-
-        let merged = if earlier_changes.is_empty() {
-            view.state
-        } else {
-            change::apply(
-                planner.src,
-                &dots,
-                &view.state,
-                PENDING_STAMP,
-                earlier_changes,
-            )?
-        };
-        let changes = match meeting {
-            MeetingSides::Merge { ours, theirs } => plan_merge(planner, ours, theirs, merged)?,
-            MeetingSides::LateWrites { base, sides } => {
-                let states = JoinedStates {
-                    sides: sides.each_ref().map(|side| side.state),
-                    merged,
-                };
-                planner.plan_for_states(base.state, &states)?
-            }
-        };
-        let at = IntentContext {
-            src: planner.src,
-            state: &merged,
-        };
-        if self.changes_ordered_directory(at, &changes)? {
-            return Ok(Vec::new());
-        }
-
-        copy_new_blobs(&changes, &scratch, stage)?;
-        Ok(changes)
+        let is_purged = |(kind, blob)| self.remover.check_not_purged(kind, blob).is_err();
+        let changes = self.run_planner(view, all, stage, &is_purged, |planner| {
+            let RepairPlanner { src, dots, .. } = planner;
+            let merged = if earlier_changes.is_empty() {
+                view.state
+            } else {
+                change::apply(src, dots, &view.state, PENDING_STAMP, earlier_changes)?
+            };
+            let changes = meeting.plan(planner, merged)?;
+            let state = &merged;
+            let is_ordered =
+                self.changes_ordered_directory(IntentContext { src, state }, &changes)?;
+            Ok((!is_ordered).then_some(changes))
+        })?;
+        Ok(changes.unwrap_or_default())
     }
 
-    /// Adds the work in an adopted copy of a repository to the git directory at `path`. Returns whether
-    /// that has changed anything, or `None` if a part of either repository cannot be read.
+    /// Commits the changes that `plan` makes of the current state. Returns whether there were any, or `None` if `plan` does.
     ///
     /// # Errors
     /// See [`Self::apply_changes_at`].
-    pub fn adopt_repository(
+    pub fn repair_at(
         self: &Arc<Self>,
         path: &VolumePath,
-        adopted: AdoptedRepository,
+        message: &'static str,
+        plan: impl Fn(RepairPlanner<'_>, &RecordState) -> RecordResult<Option<Vec<RecordChange>>>
+        + Send
+        + 'static,
     ) -> VolumeResult<Option<bool>> {
         let volume = self.clone();
         let made = self.apply_changes_at(path, move |view, stage, _| {
-            let scratch = view.new_stage();
-            let dots = HeadAncestry::new(volume.store.commit_context().objects, &view.heads);
-            let planner = RepositoryPlanner {
-                src: volume.store.source_of(&scratch),
-                dots: &dots,
-                large: &*volume.large,
-                mint_id: &|| volume.lock().allocate_file_id(),
-                is_purged: &|_| false,
-            };
-            let plan = planner.plan_adoption(&view.state, &adopted, PENDING_STAMP)?;
-            let output = plan.as_ref().map(|changes| !changes.is_empty());
-            let changes = plan.unwrap_or_default();
-            copy_new_blobs(&changes, &scratch, stage)?;
+            let objects = view.stage.clone();
+            let changes = volume.run_planner(view, objects, stage, &|_| false, |planner| {
+                Ok(plan(planner, &view.state)?)
+            })?;
             VolumeResult::Ok(ChangeRequest {
-                changes,
-                message: "adopt the work in a git repository".to_owned(),
-                output,
+                output: changes.as_ref().map(|changes| !changes.is_empty()),
+                changes: changes.unwrap_or_default(),
+                message: message.to_owned(),
             })
         });
         Ok(made??.0)
+    }
+
+    /// Runs `plan` on a scratch store over `objects`, and copies the blobs that its changes need to `stage`.
+    fn run_planner(
+        &self,
+        view: &View,
+        objects: Arc<dyn ObjectStore>,
+        stage: &MemoryStore,
+        is_purged: &dyn Fn(TypedBlob) -> bool,
+        plan: impl FnOnce(RepairPlanner<'_>) -> VolumeResult<Option<Vec<RecordChange>>>,
+    ) -> VolumeResult<Option<Vec<RecordChange>>> {
+        let scratch = MemoryStore::over(objects);
+        let changes = plan(RepairPlanner {
+            src: self.store.source_of(&scratch),
+            dots: &HeadAncestry::new(self.store.commit_context().objects, &view.heads),
+            large: &*self.large,
+            mint_id: &|| self.lock().allocate_file_id(),
+            is_purged,
+        })?;
+        for blob in changes.iter().flatten().filter_map(RecordChange::blob) {
+            if !blob.is_null() && !stage.has(&blob)? {
+                let bytes = scratch.get(&blob, ObjectKind::Blob)?;
+                stage.put(ObjectKind::Blob, Arc::unwrap_or_clone(bytes))?;
+            }
+        }
+        Ok(changes)
     }
 
     /// Only the holder of its lease may change an ordered directory, where git's locks work anyway.
@@ -214,34 +222,4 @@ impl Volume {
         }
         Ok(false)
     }
-}
-
-/// Copies the blobs that a plan has made from its scratch store to the stage of the commit.
-fn copy_new_blobs(
-    changes: &[RecordChange],
-    scratch: &MemoryStore,
-    stage: &MemoryStore,
-) -> VolumeResult<()> {
-    for blob in changes.iter().filter_map(RecordChange::blob) {
-        if !blob.is_null() && !stage.has(&blob)? {
-            let bytes = scratch.get(&blob, ObjectKind::Blob)?;
-            stage.put(ObjectKind::Blob, Arc::unwrap_or_clone(bytes))?;
-        }
-    }
-    Ok(())
-}
-
-fn plan_merge(
-    planner: RepositoryPlanner<'_>,
-    ours: &View,
-    theirs: &HeadInfo,
-    merged: RecordState,
-) -> VolumeResult<Vec<RecordChange>> {
-    let read = |id: &Oid| commit::decode(planner.src.objs, id).map(|found| MergeHead::from(&found));
-    let our_heads: Result<Vec<_>, _> = ours.head_ids().iter().map(read).collect();
-    let states = JoinedStates {
-        sides: [ours.state, theirs.state],
-        merged,
-    };
-    Ok(planner.plan_for_heads(&our_heads?, &read(&theirs.id)?, &states)?)
 }
