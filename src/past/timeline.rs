@@ -14,7 +14,7 @@ use cellfs_storage::git::repo::StoredHistory;
 
 use super::{HistoryCommit, HistoryResult, VolumeHistory};
 
-impl WalkedCommit for Arc<HistoryCommit> {
+impl WalkedCommit for HistoryCommit {
     fn stamp_and_parents(&self) -> (Stamp, &[Oid]) {
         (self.stamp, &self.frontier)
     }

@@ -10,7 +10,7 @@
 
 pub mod adopted;
 mod ancestry;
-mod changed_paths;
+pub(crate) mod changed_paths;
 mod checkout;
 mod config;
 mod config_merge;
@@ -223,19 +223,6 @@ pub fn find_unseen_refresh(
         }
         _ => Ok(None),
     }
-}
-
-/// Returns whether two states differ inside a git directory.
-///
-/// # Errors
-/// Fails if a state cannot be read.
-pub fn differ_in_control_directory(
-    src: RecordStore<'_>,
-    large: &dyn StoredContentReader,
-    states: [&RecordState; 2],
-) -> RecordResult<bool> {
-    let roots = states.map(|state| StateDirectory::root(IntentContext { src, state }, large));
-    changed_paths::differ_in_git_directory(roots)
 }
 
 fn plan_repository(repo: &RepositorySides<'_>, basis: MergeBasis) -> RepositoryResult<TreePatch> {

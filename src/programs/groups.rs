@@ -20,40 +20,19 @@ use crate::stores::finder::StoreFinder;
 
 /// Files that belong together. Directories are named by their canonical ids.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(from = "StoredFileGroup", into = "StoredFileGroup")]
-pub enum FileGroup {
-    /// A SQLite database and its sidecars.
-    Database {
-        /// The directory of the files.
-        dir: FileId,
-        /// The name of the database.
-        name: EntryName,
-    },
-    /// A git repository.
-    Repository {
-        /// The git directory.
-        git_dir: FileId,
-    },
+pub struct FileGroup {
+    /// The directory of a SQLite database and its sidecars, or a git directory.
+    pub dir: FileId,
+    /// The name of the database.
+    pub database: Option<EntryName>,
 }
 
-/// The directory of a database with its name, or a git directory.
-type StoredFileGroup = (FileId, Option<EntryName>);
-
-impl From<FileGroup> for StoredFileGroup {
-    fn from(group: FileGroup) -> Self {
-        match group {
-            FileGroup::Database { dir, name } => (dir, Some(name)),
-            FileGroup::Repository { git_dir } => (git_dir, None),
-        }
-    }
-}
-
-impl From<StoredFileGroup> for FileGroup {
-    fn from(stored: StoredFileGroup) -> Self {
-        match stored {
-            (dir, Some(name)) => Self::Database { dir, name },
-            (git_dir, None) => Self::Repository { git_dir },
-        }
+impl FileGroup {
+    /// Returns the group of the repository with the git directory `dir`.
+    #[must_use]
+    pub fn of_repository(dir: FileId) -> Self {
+        let database = None;
+        Self { dir, database }
     }
 }
 
@@ -124,7 +103,7 @@ impl<'a> GroupFinder<'a> {
             is_essential: true,
         };
         if let Some(git_dir) = parent.git_dir {
-            return Ok(Some(essential(FileGroup::Repository { git_dir })));
+            return Ok(Some(essential(FileGroup::of_repository(git_dir))));
         }
         if let Some(database) = self.find_database(&parent.dirs, &entry.name)? {
             return Ok(Some(essential(database)));
@@ -133,7 +112,7 @@ impl<'a> GroupFinder<'a> {
         let path = join_paths(&parent.path, entry.name.as_bytes());
         let git_dir = self.find_tracking_repository(&path)?;
         Ok(git_dir.map(|git_dir| GroupMembership {
-            group: FileGroup::Repository { git_dir },
+            group: FileGroup::of_repository(git_dir),
             is_essential: false,
         }))
     }
@@ -141,8 +120,8 @@ impl<'a> GroupFinder<'a> {
     /// Like [`Self::group_of`]. A conflict copy of a database is a version of the same file, so its sidecars wait with it.
     pub fn held_group_of(&mut self, id: FileId) -> RecordResult<Option<GroupMembership>> {
         let mut member = self.group_of(id)?;
-        if let Some(FileGroup::Database { name, .. }) =
-            member.as_mut().map(|found| &mut found.group)
+        if let Some(member) = &mut member
+            && let Some(name) = &mut member.group.database
             && let Some((original, _)) = conflict::parse(name)
             && let Ok(original) = EntryName::new(original.as_slice())
         {
@@ -153,8 +132,8 @@ impl<'a> GroupFinder<'a> {
 
     /// Returns whether a file is a database with a sidecar, or such a sidecar.
     pub fn is_in_database(&mut self, id: FileId) -> RecordResult<bool> {
-        let group = self.group_of(id)?.map(|member| member.group);
-        Ok(matches!(group, Some(FileGroup::Database { .. })))
+        let member = self.group_of(id)?;
+        Ok(member.is_some_and(|member| member.group.database.is_some()))
     }
 
     /// Returns whether the other files of a group are useless without this file's content.
@@ -172,9 +151,9 @@ impl<'a> GroupFinder<'a> {
         let database = database_name(name).unwrap_or_else(|| name.clone());
         for sidecar in sidecar_names(&database) {
             if parent.file(sidecar.as_bytes())?.is_some() {
-                return Ok(dirs.first().map(|dir| FileGroup::Database {
-                    dir: *dir,
-                    name: database.clone(),
+                return Ok(dirs.first().map(|&dir| FileGroup {
+                    dir,
+                    database: Some(database.clone()),
                 }));
             }
         }

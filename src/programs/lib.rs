@@ -34,7 +34,8 @@ pub use sqlite::open::{
 pub use sqlite::{JOURNAL_HEADER_BYTES, JOURNAL_MAGIC, has_journal_ended};
 
 // How is a merge corrected, and what remains for a person to settle?
-pub use git::{JoinedStates, REPAIR_MESSAGE, RepairPlanner, differ_in_control_directory};
+pub use git::changed_paths::differ_in_control_directory;
+pub use git::{JoinedStates, REPAIR_MESSAGE, RepairPlanner};
 pub use git::{find_unseen_refresh, is_refresh_of_index};
 pub use idle::{YieldChanges, YieldPlan, find_last_work, mark_idle};
 pub use sqlite::copies::DatabaseCopies;

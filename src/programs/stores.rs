@@ -16,5 +16,5 @@ pub mod note;
 mod sides;
 pub(crate) mod unsettled_files;
 
-pub use differences::{find_changed, find_changed_in_use, find_touched};
+pub use differences::{find_changed_in_use, find_touched};
 pub use meeting::StoreMeeting;

@@ -123,13 +123,8 @@ impl LocalIndexes<'_> {
             src: self.volume.source(&view),
             state: &view.state,
         };
-        Ok(IndexedCheckout::find(
-            at,
-            &*self.volume.large,
-            id,
-            &path,
-            owner,
-        )?)
+        let large = &*self.volume.large;
+        Ok(IndexedCheckout::find(at, large, id, &path, owner)?)
     }
 
     /// Keeps bytes in memory, or in an overlay file if they are many. Does not sync that file.
@@ -157,12 +152,8 @@ impl LocalIndexes<'_> {
     ) -> VolumeResult<Option<Vec<u8>>> {
         let mut walk = SortedPathWalk::new(self.volume, checkout);
         let list_accepted = || self.list_accepted_versions(checkout);
-        checkout.fill(
-            shared,
-            clock::now_ns(),
-            |path| walk.find(path),
-            list_accepted,
-        )
+        let now_ns = clock::now_ns();
+        checkout.fill(shared, now_ns, |path| walk.find(path), list_accepted)
     }
 
     fn list_accepted_versions(&self, checkout: &IndexedCheckout) -> VolumeResult<AcceptedVersions> {

@@ -3,6 +3,7 @@
 //! Invariant: a commit is read at most once, and only when the walk needs it to choose the next one. Threads: any.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::sync::Arc;
 
 use cellfs_base::id::{BranchId, Oid};
 use cellfs_base::stamp::Stamp;
@@ -20,6 +21,12 @@ pub trait WalkedCommit {
 impl WalkedCommit for RecordCommit {
     fn stamp_and_parents(&self) -> (Stamp, &[Oid]) {
         (self.head.stamp, &self.frontier)
+    }
+}
+
+impl<C: WalkedCommit> WalkedCommit for Arc<C> {
+    fn stamp_and_parents(&self) -> (Stamp, &[Oid]) {
+        C::stamp_and_parents(self)
     }
 }
 

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use cellfs_base::id::FileId;
 use cellfs_base::path::{join_paths, strip_directory};
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::record::RecordResult;
 use cellfs_model::record::state::RecordState;
+use cellfs_model::record::{RecordResult, RecordStore};
 
-use super::directory::StateDirectory;
+use super::directory::{StateDirectory, StoredContentReader};
 use super::layout::{RepositoryLayout, list_alternates};
 use super::sides::{BOTH_SIDES, for_both};
 
@@ -119,7 +119,15 @@ fn list_lenders(layout: &mut RepositoryLayout<'_>, borrower: FileId) -> RecordRe
 }
 
 /// Returns whether two states differ inside a git directory.
-pub(super) fn differ_in_git_directory(roots: [StateDirectory<'_>; 2]) -> RecordResult<bool> {
+///
+/// # Errors
+/// Fails if a state cannot be read.
+pub fn differ_in_control_directory(
+    src: RecordStore<'_>,
+    large: &dyn StoredContentReader,
+    states: [&RecordState; 2],
+) -> RecordResult<bool> {
+    let roots = states.map(|state| StateDirectory::root(IntentContext { src, state }, large));
     let changed = ChangedRecords::between(roots[0].at, roots[1].at.state)?;
     let git_dirs = changed.git_dirs(&mut roots.map(RepositoryLayout::new))?;
     Ok(!git_dirs.is_empty())

@@ -19,8 +19,7 @@ use cellfs_storage::git::objects::{ObjectError, ObjectKind};
 const WHOLE_FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// Returns the most bytes that a file of a repository may have, or expand to. A merge holds three versions of it.
-#[must_use]
-pub fn decoded_bytes_max() -> usize {
+pub(crate) fn decoded_bytes_max() -> usize {
     let bytes = WHOLE_FILE_BYTES_MAX.min(memory::whole_object_bytes_max() / 2);
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }

@@ -98,8 +98,7 @@ pub struct IndexedFile<'a> {
 impl IndexedFile<'_> {
     /// Returns whether git compares the content despite equal `stat` data, because the file is as young as an index
     /// with this modification time.
-    #[must_use]
-    pub fn is_as_young_as(&self, index_mtime: i64) -> bool {
+    pub(crate) fn is_as_young_as(&self, index_mtime: i64) -> bool {
         i64::from(self.mtime_seconds) >= index_mtime.div_euclid(SECOND_NS)
     }
 }

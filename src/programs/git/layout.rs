@@ -256,10 +256,7 @@ impl<'a> RepositoryLayout<'a> {
 }
 
 /// Returns the path of the working tree of the checkout at a path, if the state has that tree.
-///
-/// # Errors
-/// Fails if the state cannot be read.
-pub fn find_working_tree(
+pub(crate) fn find_working_tree(
     at: IntentContext<'_>,
     large: &dyn StoredContentReader,
     checkout: &[u8],

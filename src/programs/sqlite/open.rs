@@ -65,7 +65,7 @@ impl CachedVersions {
     }
 
     /// Returns whether a connection could take the version `counter` for the one that it has cached.
-    pub fn may_include(self, counter: u32) -> bool {
+    pub(crate) fn may_include(self, counter: u32) -> bool {
         match self {
             Self::Nothing => false,
             Self::Only(cached) => counter == cached,

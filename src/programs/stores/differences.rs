@@ -163,21 +163,8 @@ fn find_data(
     Ok(store.map(|store| (store, path)))
 }
 
-/// Lists the stores whose data differs between two states, at their paths in `old`.
-///
-/// # Errors
-/// Fails if a state cannot be read.
-pub fn find_changed(
-    src: RecordStore<'_>,
-    old: &RecordState,
-    new: &RecordState,
-) -> RecordResult<Vec<StoreIdentity>> {
-    let changed = find_changed_in_use(src, old, new, &|_, _| false)?;
-    Ok(changed.into_iter().map(|(store, _)| store).collect())
-}
-
-/// Like [`find_changed`], and adds the changed files that a log would make a store, if a program writes such a file or
-/// its log. The flag is set for those. `is_written` takes a directory and a name.
+/// Lists the stores whose data differs between two states, at their paths in `old`. Adds the changed files that a log would
+/// make a store, if a program writes such a file or its log, and sets the flag for those. `is_written` takes a directory and a name.
 ///
 /// # Errors
 /// Fails if a state cannot be read.

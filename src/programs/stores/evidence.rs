@@ -13,7 +13,7 @@ use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordResult, RecordStore, commit};
 
 use super::note::{StoreIdentity, has_noted, note_stores};
-use super::{StoreMeeting, find_changed};
+use super::{StoreMeeting, find_changed_in_use};
 
 /// A store that another node has changed while a program of this node had it open for writing.
 #[derive(Clone, Debug)]
@@ -82,16 +82,14 @@ impl GroupEvidence {
         let meeting = StoreMeeting::new(joined, dots, &heads)?;
         let mut stores = meeting.list_unsettled()?;
         if may_be_outdated {
-            let written = find_changed(src, base.state, &own_state)?;
-            for OvertakenGroup {
-                identity, heads, ..
-            } in list_outdated(joined, dots, self, &written)?
-            {
-                let path = identity.follow(joined)?.path();
+            let changed = find_changed_in_use(src, base.state, &own_state, &|_, _| false)?;
+            let written = Vec::from_iter(changed.into_iter().map(|(store, _)| store));
+            for outdated in list_outdated(joined, dots, self, &written)? {
+                let path = outdated.identity.follow(joined)?.path();
                 if stores.iter().all(|store| store.identity.path() != path) {
                     stores.extend(meeting.describe_overtaken(
-                        &identity,
-                        &heads,
+                        &outdated.identity,
+                        &outdated.heads,
                         next.stamp.dot(),
                         next.node,
                         next.node_name,

@@ -281,10 +281,7 @@ impl<'a> StoreMeeting<'a> {
 
     /// Returns the entry for a store that a program had open in the commits `earlier`, and has changed in the commit
     /// `dot` on these heads. `node` and `name` are its author. Returns `None` if the heads have the data that the program had.
-    ///
-    /// # Errors
-    /// Fails if a state cannot be read.
-    pub fn describe_overtaken(
+    pub(crate) fn describe_overtaken(
         &self,
         identity: &StoreIdentity,
         earlier: &[Oid],

@@ -199,10 +199,7 @@ impl StoreNote {
 }
 
 /// Returns whether a state has exactly `stores` in its only note.
-///
-/// # Errors
-/// Fails if the state or a note cannot be read.
-pub fn has_noted(at: IntentContext<'_>, stores: &[UnsettledStore]) -> RecordResult<bool> {
+pub(crate) fn has_noted(at: IntentContext<'_>, stores: &[UnsettledStore]) -> RecordResult<bool> {
     let is_single = at.state.refs(at.src)?.values(UNSETTLED_STORES).len() <= 1;
     Ok(is_single && StoreNote::read(at)?.unsettled == stores)
 }

@@ -94,13 +94,16 @@ fn list_units(
         let mut logs = Vec::new();
         let member = groups.group_of(*id)?.filter(|member| member.is_essential);
         match member.map(|member| member.group) {
-            Some(FileGroup::Database { dir, name }) => {
+            Some(FileGroup {
+                dir,
+                database: Some(name),
+            }) => {
                 let dir = path_of(dir)?;
                 path = dir.join(&name);
                 logs.extend(sidecar_names(&name).map(|log| dir.join(&log)));
             }
-            Some(FileGroup::Repository { git_dir }) => {
-                let mut names = path_of(git_dir)?.names();
+            Some(repository) => {
+                let mut names = path_of(repository.dir)?.names();
                 // The index must match the working tree.
                 names.pop_if(|name| name.as_bytes() == b".git");
                 path = VolumePath::from_names(&names);

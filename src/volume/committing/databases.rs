@@ -23,8 +23,8 @@ use cellfs_base::path::VolumePath;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_programs::{
-    CatchUpStage, DatabaseActivity, DatabaseCopies, OpenDatabase, database_name, is_shared_memory,
-    sidecar_names,
+    CatchUpStage, DatabaseActivity, DatabaseCopies, OpenDatabase, database_name, find_last_work,
+    is_shared_memory, sidecar_names,
 };
 
 use super::plan::{CommitFacts, CommitPlan, StayReason};
@@ -430,8 +430,8 @@ pub fn list_behind(volume: &Volume) -> Vec<VolumePath> {
         let dots = Vec::from_iter(shown.versions.iter().map(|version| version.content));
         let now = visible::lookup(src, &view.state, &shown.parents, &shown.name)?;
         for version in now.into_iter().flat_map(|now| now.versions) {
-            let work = volume.find_last_work(&view, version.id, version.content, &dots)?;
-            if work.is_some() {
+            let (at, evidence) = volume.gather_evidence(&view);
+            if find_last_work(at, evidence, version.id, version.content, &dots)?.is_some() {
                 return Ok(true);
             }
         }

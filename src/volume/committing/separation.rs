@@ -22,8 +22,7 @@ use cellfs_model::record::change::{PENDING_STAMP, RecordChange};
 use cellfs_model::record::commit::{self, RecordCommit, has_seen};
 use cellfs_model::record::model::{FileKind, FileLocation, FileVersion, Record};
 use cellfs_programs::{
-    PAIRING_MESSAGE, PairingPlan, REPAIR_MESSAGE, YieldChanges, YieldPlan, database_name,
-    find_last_work, mark_idle,
+    PAIRING_MESSAGE, PairingPlan, REPAIR_MESSAGE, YieldChanges, YieldPlan, database_name, mark_idle,
 };
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
@@ -315,18 +314,6 @@ impl Volume {
         prepared.keep_commit = mark_idle(stage, prepared.keep_commit, stamp, &idle_files)?;
         prepared.evidence.is_correction = true;
         chain::make_durable(&context, view, stage, prepared, reach).map(Some)
-    }
-
-    /// See [`find_last_work`].
-    pub(super) fn find_last_work(
-        &self,
-        view: &View,
-        id: FileId,
-        version: Dot,
-        known: &[Dot],
-    ) -> VolumeResult<Option<Dot>> {
-        let (at, evidence) = self.gather_evidence(view);
-        Ok(find_last_work(at, evidence, id, version, known)?)
     }
 }
 

@@ -43,10 +43,8 @@ pub(super) fn update_note(
         src,
         state: &base.state,
     };
-    match next
-        .evidence
-        .plan_note(joined, base.head_ids(), &dots, &commit)?
-    {
+    let heads = base.head_ids();
+    match next.evidence.plan_note(joined, heads, &dots, &commit)? {
         Some(note) => next.apply_to_state(context, base, stage, &[note]),
         None => Ok(()),
     }

@@ -89,17 +89,15 @@ impl<'a> UndoGroupFinder<'a> {
     fn find_group(&mut self, file: &FileAppearance) -> VolumeResult<Option<UndoGroupMember>> {
         let own_git_dir = file.is_dir().then(|| self.groups.git_dir_of(file.record));
         let (group, is_essential) = match own_git_dir.transpose()? {
-            Some(Some(git_dir)) => (FileGroup::Repository { git_dir }, true),
+            Some(Some(git_dir)) => (FileGroup::of_repository(git_dir), true),
             Some(None) => return Ok(None),
             None => match self.groups.group_of(file.record)? {
                 Some(membership) => (membership.group, membership.is_essential),
                 None => return Ok(None),
             },
         };
-        let (dir, name) = match group {
-            FileGroup::Database { dir, name } => (dir, Some(name)),
-            FileGroup::Repository { git_dir } => (git_dir, None),
-        };
+        let dir = group.dir;
+        let name = group.database;
         if !self.paths.contains_key(&dir) {
             self.paths
                 .insert(dir, self.at.path_of(dir)?.unwrap_or_default());

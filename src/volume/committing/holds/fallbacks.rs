@@ -21,7 +21,7 @@ use cellfs_programs::database_name;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::groups::groups_in;
-use super::plan::{NewPurges, OrderedFiles, intent_context};
+use super::plan::{NewPurges, OrderedFiles};
 use super::{ContentOutlook, FolderHolds, is_complete};
 use crate::VolumeResult;
 use crate::history::view::View;

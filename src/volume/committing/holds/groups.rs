@@ -9,10 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
-use cellfs_base::name::EntryName;
 use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
-use cellfs_model::record::conflict;
 use cellfs_model::record::model::{FileKind, FileMetadata, NO_BLOB, Record};
 use cellfs_programs::{FileGroup, GroupFinder};
 

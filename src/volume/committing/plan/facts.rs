@@ -12,7 +12,7 @@ use cellfs_programs::may_be_object;
 use super::{CommitFacts, DirtyContent, EarlierContent, OPEN_PATIENCE, StayReason};
 use crate::Volume;
 use crate::committing::{capture, damaged_edits};
-use crate::inodes::inode::{InodeNumber, VolumeInode};
+use crate::inodes::inode::VolumeInode;
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::save_names::is_temporary_name;
 use crate::inodes::uncommitted::DirtyState;

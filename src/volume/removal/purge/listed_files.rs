@@ -155,7 +155,7 @@ fn is_database_with_log(database: &[u8], log: &[u8]) -> bool {
     let may_be_of_database = |bytes: &[u8]| !is_text(bytes) || parse_pointer(bytes).is_some();
     let has_mark = database.starts_with(DATABASE_MAGIC)
         || LOG_MAGICS.iter().any(|magic| log.starts_with(magic));
-    has_mark && may_be_of_database(database) && may_be_of_sqlite(log)
+    has_mark && may_be_of_database(database) && may_be_of_database(log)
 }
 
 /// Returns the paths of `versions` that have none of the `strangers`.
