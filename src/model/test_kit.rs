@@ -16,12 +16,12 @@ use crate::merge::join::{MergeHead, join};
 use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry, list};
 use crate::record::cache::TrieCache;
 use crate::record::change::{MetadataUpdate, RecordChange, apply};
-use crate::record::commit;
 use crate::record::commit::{NewRecordCommit, join_seen};
 use crate::record::draft::DotResolver;
-use crate::record::model::FileKind;
+use crate::record::model::{FileKind, Record};
 use crate::record::state::RecordState;
-use crate::record::{RecordResult, RecordStore};
+use crate::record::trie::{TrieEntry, visit_differing};
+use crate::record::{RecordResult, RecordStore, commit};
 
 /// An in-memory volume history. Commits are addressed by index.
 #[derive(Default)]
@@ -198,10 +198,7 @@ impl MergeTestWorld {
                 _ => None,
             })
             .collect();
-        let rows = crate::record::trie::differing::<crate::record::model::Record>(
-            self.src(),
-            &[before.ids, after.ids],
-        );
+        let rows = differing::<Record>(self.src(), &[before.ids, after.ids]);
         for (id, row) in rows.expect("memory") {
             let old = row[0].clone();
             let new = row[1].clone();
@@ -466,4 +463,19 @@ pub fn copies(tree: &BTreeMap<String, VisibleEntry>) -> BTreeSet<(String, Oid)> 
             EntryRole::Main => None,
         })
         .collect()
+}
+
+type TrieDiffRow<T> = (<T as TrieEntry>::Id, Vec<Option<T>>);
+
+/// Returns the entries differing between the tries, in key order.
+pub(crate) fn differing<T: TrieEntry>(
+    src: RecordStore<'_>,
+    roots: &[Oid],
+) -> RecordResult<Vec<TrieDiffRow<T>>> {
+    let mut out = Vec::new();
+    visit_differing(src, roots, &mut |id, row: &[Option<&T>]| {
+        out.push((id, row.iter().map(|e| e.cloned()).collect()));
+        Ok(())
+    })?;
+    Ok(out)
 }

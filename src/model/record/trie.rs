@@ -21,8 +21,6 @@ use serde::Serialize;
 pub use diff::visit_differing;
 pub use edit::{TrieEdit, edit};
 pub use leaf::TrieLeaf;
-#[cfg(test)]
-pub(crate) use tests::differing;
 
 use cellfs_base::bytes_lru::BytesLru;
 use cellfs_base::encoding::DecodeError;

@@ -152,7 +152,7 @@ fn differing(
     a: &RecordState,
     b: &RecordState,
 ) -> Vec<(FileId, Vec<Option<Record>>)> {
-    trie::differing::<Record>(w.src(), &[a.ids, b.ids]).expect("reads")
+    crate::test_kit::differing::<Record>(w.src(), &[a.ids, b.ids]).expect("reads")
 }
 
 #[test]

@@ -9,29 +9,15 @@ use proptest::collection::vec;
 use proptest::prelude::{ProptestConfig, any, prop_oneof, proptest};
 use proptest::strategy::{Just, Strategy};
 
-use super::{TrieEdit, TrieEntry, TrieNode, edit, empty, get, load_root, visit, visit_differing};
+use super::{TrieEdit, TrieNode, edit, empty, get, load_root, visit};
 use crate::record::cache::TrieCache;
 use crate::record::model::Record;
 use crate::record::state::{NameEntry, RecordState};
 use crate::record::trie::key::TrieKey;
-use crate::record::{RecordResult, RecordStore, refs};
+use crate::record::{RecordStore, refs};
+use crate::test_kit::differing;
 
 /// An entry id and the corresponding entry of every trie.
-type TrieDiffRow<T> = (<T as TrieEntry>::Id, Vec<Option<T>>);
-
-/// Returns the entries differing between the tries, in key order.
-pub(crate) fn differing<T: TrieEntry>(
-    src: RecordStore<'_>,
-    roots: &[Oid],
-) -> RecordResult<Vec<TrieDiffRow<T>>> {
-    let mut out = Vec::new();
-    visit_differing(src, roots, &mut |id, row: &[Option<&T>]| {
-        out.push((id, row.iter().map(|e| e.cloned()).collect()));
-        Ok(())
-    })?;
-    Ok(out)
-}
-
 fn record(branch: u64, n: u64, mode: u32) -> Record {
     let mut r = Record::new(FileId { branch, n });
     r.fields.mode = Some(crate::record::model::LwwRegister {
