@@ -15,7 +15,7 @@ use cellfs_control::lock::StateLock;
 use cellfs_control::readiness::{ReadinessReporter, ReadyInfo};
 use cellfs_control::server::ControlServer;
 use cellfs_control::table::CommandTable;
-use cellfs_model::history::merges::{MergeLogEntry, MergeLogSide};
+use cellfs_past::merges::{MergeLogEntry, MergeLogSide};
 use cellfs_services::backups::commands::{BackupReport, BackupsCommand};
 use cellfs_services::copies::commands::{LayoutCommand, PinCommand, ScrubCommand, TagsCommand};
 use cellfs_services::copies::reports::{

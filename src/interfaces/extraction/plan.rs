@@ -6,21 +6,21 @@
 //! Invariant: each directory precedes its entries. Threads: one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata};
-use std::io;
+use std::fs::{File, Metadata};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::limit::NAME_BYTES_MAX;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::model::{FileKind, XattrName};
 use cellfs_model::record::{RecordStore, git_commit};
+use cellfs_past::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use cellfs_programs::trash::TrashNames;
 use cellfs_volume::inodes::inode::InodeContent;
 use cellfs_volume::recovery::offline::OfflineVolume;

@@ -3,6 +3,7 @@
 //! Invariant: a commit is read at most once, and only when the walk needs it to choose the next one. Threads: any.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::sync::Arc;
 
 use cellfs_base::id::{BranchId, Oid};
 use cellfs_base::stamp::Stamp;
@@ -20,6 +21,12 @@ pub trait WalkedCommit {
 impl WalkedCommit for RecordCommit {
     fn stamp_and_parents(&self) -> (Stamp, &[Oid]) {
         (self.head.stamp, &self.frontier)
+    }
+}
+
+impl<C: WalkedCommit> WalkedCommit for Arc<C> {
+    fn stamp_and_parents(&self) -> (Stamp, &[Oid]) {
+        C::stamp_and_parents(self)
     }
 }
 
@@ -80,7 +87,7 @@ impl<'a> Ancestry<'a> {
 
 impl<'a, C: WalkedCommit> Ancestry<'a, C> {
     /// Starts at `tips`, and gets the commits from `read`.
-    pub(crate) fn with_reader(
+    pub fn with_reader(
         read: impl Fn(&Oid) -> RecordResult<C> + 'a,
         tips: Vec<Oid>,
         order: AncestryOrder,

@@ -18,12 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::cache::TrieCache;
 use crate::record::model::{FileKind, FileLocation, FileVersion, Record, oid_bytes};
-use crate::record::refs;
-use crate::record::skip;
-use crate::record::trie;
 use crate::record::trie::key::{DIGITS, PARENT_DIGITS, TrieKey};
 use crate::record::trie::{TrieEntry, TrieNode};
-use crate::record::{RecordResult, RecordStore};
+use crate::record::{RecordResult, RecordStore, refs, skip, trie};
 
 /// An entry of the name trie, linking a directory and a name to a file.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
@@ -107,7 +104,6 @@ impl Record {
     }
 
     /// Returns the dot of the visible location.
-    #[must_use]
     pub fn location_dot(&self) -> Option<Dot> {
         self.visible_location().map(|l| l.stamp.dot())
     }
@@ -126,7 +122,7 @@ impl Record {
     }
 
     /// Returns the merged text, if it includes `version`.
-    pub(crate) fn merged_blob(&self, version: &FileVersion) -> Option<Oid> {
+    pub fn merged_blob(&self, version: &FileVersion) -> Option<Oid> {
         let text = self.derived.text.as_ref()?;
         text.versions
             .contains(&version.stamp.dot())
@@ -161,7 +157,7 @@ impl Record {
     }
 
     /// Returns whether the latest version is a directory.
-    pub(crate) fn is_dir(&self) -> bool {
+    pub fn is_dir(&self) -> bool {
         self.kind() == Some(FileKind::Dir)
     }
 
@@ -200,7 +196,7 @@ impl Record {
     }
 
     /// Returns the number of the file's names.
-    pub(crate) fn count_names(&self) -> u32 {
+    pub fn count_names(&self) -> u32 {
         self.derived
             .links
             .saturating_add(self.name_entry().is_some().into())
@@ -307,7 +303,7 @@ impl RecordState {
     }
 
     /// Streaming form of [`Self::children`].
-    pub(crate) fn visit_children(
+    pub fn visit_children(
         &self,
         src: RecordStore<'_>,
         parent: FileId,

@@ -21,8 +21,6 @@ use serde::Serialize;
 pub use diff::visit_differing;
 pub use edit::{TrieEdit, edit};
 pub use leaf::TrieLeaf;
-#[cfg(test)]
-pub(crate) use tests::differing;
 
 use cellfs_base::bytes_lru::BytesLru;
 use cellfs_base::encoding::DecodeError;
@@ -153,7 +151,7 @@ pub fn visit<T: TrieEntry>(
 }
 
 /// Calls `f` for all entries, in key order.
-pub(crate) fn visit_all<T: TrieEntry>(
+pub fn visit_all<T: TrieEntry>(
     src: RecordStore<'_>,
     root: Oid,
     f: &mut dyn FnMut(&T),

@@ -4,7 +4,7 @@
 
 use bstr::ByteSlice;
 use cellfs_base::path::VolumePath;
-use cellfs_model::merge::databases::database_name;
+use cellfs_programs::database_name;
 
 use crate::syncthing::CONFLICT_INFIX;
 

@@ -10,7 +10,7 @@ use cellfs_base::directory_trail::open_directory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::CommandResult;
-use cellfs_model::merge::repository::adopted::{AdoptedRepository, is_state_entry};
+use cellfs_programs::git::adopted::{AdoptedRepository, is_state_entry};
 use rustix::fs::FileType;
 
 use super::AdoptionService;
@@ -83,6 +83,11 @@ impl AdoptionService {
             node: self.members.name_of(self.members.id()),
             mtime: clock::now_ns(),
         };
-        Ok(volume.adopt_repository(&command.git_dir, adopted)?)
+        let message = "adopt the work in a git repository";
+        Ok(
+            volume.repair_at(&command.git_dir, message, move |planner, state| {
+                planner.plan_adoption(state, &adopted)
+            })?,
+        )
     }
 }

@@ -23,12 +23,11 @@ mod store_warnings;
 pub mod syncthing;
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, Weak};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use cellfs_base::config::NodeOptions;
 use cellfs_base::damage_notes::DamageNotes;
@@ -39,7 +38,7 @@ use cellfs_base::jobs::Jobs;
 use cellfs_base::kernel::RestartMethod;
 use cellfs_base::sync::{lock, read_lock, write_lock};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_model::history::VolumeHistory;
+use cellfs_past::VolumeHistory;
 use cellfs_programs::syncthing::SyncthingIndex;
 use cellfs_volume::committing::latest_rules::adopt_latest_rules;
 use cellfs_volume::error::VolumeError;

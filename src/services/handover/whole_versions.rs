@@ -11,14 +11,14 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Stamp;
 use cellfs_control::failure::CommandResult;
-use cellfs_model::history::VolumeHistory;
-use cellfs_model::merge::databases::sidecar_names;
-use cellfs_model::merge::groups::{FileGroup, GroupFinder};
 use cellfs_model::merge::intent::IntentContext;
-use cellfs_model::merge::stores::finder::StoreFinder;
 use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::{git_commit, git_tree};
+use cellfs_past::VolumeHistory;
+use cellfs_programs::groups::{FileGroup, GroupFinder};
+use cellfs_programs::sqlite::sidecar_names;
+use cellfs_programs::stores::finder::StoreFinder;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::history::paths::ViewPathResolver;
@@ -94,13 +94,16 @@ fn list_units(
         let mut logs = Vec::new();
         let member = groups.group_of(*id)?.filter(|member| member.is_essential);
         match member.map(|member| member.group) {
-            Some(FileGroup::Database { dir, name }) => {
+            Some(FileGroup {
+                dir,
+                database: Some(name),
+            }) => {
                 let dir = path_of(dir)?;
                 path = dir.join(&name);
                 logs.extend(sidecar_names(&name).map(|log| dir.join(&log)));
             }
-            Some(FileGroup::Repository { git_dir }) => {
-                let mut names = path_of(git_dir)?.names();
+            Some(repository) => {
+                let mut names = path_of(repository.dir)?.names();
                 // The index must match the working tree.
                 names.pop_if(|name| name.as_bytes() == b".git");
                 path = VolumePath::from_names(&names);

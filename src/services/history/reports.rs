@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use cellfs_base::path::VolumePath;
-pub use cellfs_model::history::merges::MergeLog;
+pub use cellfs_past::merges::MergeLog;
 use serde::{Deserialize, Serialize};
 
 use crate::volumes::reports::PathConflict;

@@ -6,7 +6,7 @@
 //! - Commits take all files together and between two transactions. A new transaction waits meanwhile.
 //!   A transaction that outlasts `TRANSACTION_PATIENCE` is taken unfinished, together with its journal, unless
 //!   `unfinished.rs` finds that other nodes could not take it back.
-//! - Each such commit gives all files a new version. [`cellfs_model::merge::databases`] pairs the files by version.
+//! - Each such commit gives all files a new version. [`cellfs_programs::sqlite`] pairs the files by version.
 //! - The commit is marked as idle if the programs have only read; `activity.rs` decides that.
 //!
 //! Ordered directories need no such handling. Threads: any, under the lock of the inode table.
@@ -20,14 +20,15 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::merge::databases::copies::DatabaseCopies;
-use cellfs_model::merge::databases::{SHARED_MEMORY, database_name, sidecar_names};
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::{self, VisibleEntry};
+use cellfs_programs::{
+    CatchUpStage, DatabaseActivity, DatabaseCopies, OpenDatabase, database_name, find_last_work,
+    is_shared_memory, sidecar_names,
+};
 
 use super::plan::{CommitFacts, CommitPlan, StayReason};
 use crate::history::paths::path_in_state;
-use crate::inodes::database_table::{CatchUpStage, DatabaseActivity, OpenDatabase, is_sqlite_lock};
 use crate::inodes::inode::{InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::locks::{FileLock, LockFamily};
@@ -56,7 +57,7 @@ impl InodeTable {
         let Some((dir, name)) = inode.and_then(|inode| inode.place.clone()) else {
             return;
         };
-        if !is_sqlite_lock(lock) {
+        if !lock.is_on_database() {
             return self.note_checkpoint_lock(dir, &name, lock);
         }
 
@@ -162,7 +163,7 @@ impl InodeTable {
             .get(&ino)
             .filter(|inode| inode.place.is_none() && !inode.removed);
         inode.is_some_and(|inode| inode.lease.is_none())
-            && is_sqlite_lock(request)
+            && request.is_on_database()
             && self.locks.on(ino).is_empty()
     }
 
@@ -342,7 +343,7 @@ impl InodeTable {
             database.sidecars = sidecars.clone().map(|sidecar| sidecar.id()).collect();
             let has_journal = sidecars
                 .into_iter()
-                .any(|sidecar| !sidecar.shown.name.as_bytes().ends_with(SHARED_MEMORY));
+                .any(|sidecar| !is_shared_memory(&sidecar.shown.name));
             let activity = self.review_activity(*ino, database);
             if is_in_transaction {
                 database.activity = self.continue_activity(*ino, database, activity);
@@ -429,8 +430,8 @@ pub fn list_behind(volume: &Volume) -> Vec<VolumePath> {
         let dots = Vec::from_iter(shown.versions.iter().map(|version| version.content));
         let now = visible::lookup(src, &view.state, &shown.parents, &shown.name)?;
         for version in now.into_iter().flat_map(|now| now.versions) {
-            let work = volume.find_last_work(&view, version.id, version.content, &dots)?;
-            if work.is_some() {
+            let (at, evidence) = volume.gather_evidence(&view);
+            if find_last_work(at, evidence, version.id, version.content, &dots)?.is_some() {
                 return Ok(true);
             }
         }

@@ -5,9 +5,9 @@
 //! Threads: any, under the table's lock.
 
 use cellfs_base::clock;
-use cellfs_model::merge::repository::layout::needs_new_inode;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::model::FileKind;
+use cellfs_programs::needs_new_inode;
 
 use crate::inodes::inode::{InodeContent, PageCacheState, VolumeInode};
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
-pub use cellfs_model::history::conflicts::{PathConflict, PathConflictVersion};
-pub use cellfs_model::history::stores::StoreDetails;
+pub use cellfs_past::conflicts::{PathConflict, PathConflictVersion};
+pub use cellfs_past::stores::StoreDetails;
 use serde::{Deserialize, Serialize};
 
 /// A mounted folder.

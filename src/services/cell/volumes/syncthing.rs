@@ -13,13 +13,13 @@ use cellfs_base::durable;
 use cellfs_base::io_error::if_present;
 use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
-use cellfs_model::history::{HistoryResult, HistoryTip};
-pub use cellfs_programs::syncthing::SYNCTHING_MARKER;
+use cellfs_past::{HistoryResult, HistoryTip};
 use cellfs_programs::syncthing::{SyncthingFiles, ignore_file};
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::{LocalEntry, Volume};
 
 use super::VolumeService;
+pub use cellfs_programs::syncthing::SYNCTHING_MARKER;
 
 /// The name that a marker gets on a restored node.
 const STOPPED_MARKER: &str = ".stfolder.restored";

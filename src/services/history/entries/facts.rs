@@ -9,11 +9,11 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
-use cellfs_model::merge::databases::database_name;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::model::{FileKind, FileVersion, Record};
 use cellfs_model::record::{RecordResult, RecordStore};
 use cellfs_programs::saves::names::{ADOPTION_PREFIX, is_transient_path};
+use cellfs_programs::sqlite::database_name;
 use cellfs_storage::git::objects::{LayeredStore, ObjectKind};
 use cellfs_volume::{Volume, VolumeResult};
 

@@ -4,7 +4,7 @@
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_model::history::snapshot::{SnapshotDirId, SnapshotEntry};
+use cellfs_past::snapshot::{SnapshotDirId, SnapshotEntry};
 use cellfs_programs::trash::past::{has_layout_of_past, is_name_of_past, names_past};
 
 use super::PathResult;
