@@ -23,7 +23,7 @@ struct ImportLimit {
     allowed: &'static [&'static str],
 }
 
-const TOP_LEVEL_MODULES_MAX: usize = 13;
+const TOP_LEVEL_MODULES_MAX: usize = 17;
 
 const ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
@@ -58,9 +58,6 @@ const ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
         parent: "volume",
         modules: &[
-            "state_files",
-            "journal",
-            "error",
             "history",
             "inodes",
             "large",
@@ -70,7 +67,6 @@ const ORDERS: &[ModuleOrder] = &[
             "receiving",
             "committing",
             "ordered",
-            "export",
             "removal",
             "git_clients",
             "recovery",
@@ -163,7 +159,7 @@ const LIMITS: &[ImportLimit] = &[
     limit("network::peers", &["control", "gossip", "network"]),
     limit("network::replicator", &["storage", "model::record"]),
     limit("network::transfer", &["storage", "network"]),
-    limit("volume::journal", &["model::record"]),
+    limit("commits::journal", &["model::record"]),
     limit("services::lifecycle", &["control"]),
     limit(
         "interfaces::fuse",

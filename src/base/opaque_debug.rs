@@ -3,7 +3,7 @@
 /// Implements `Debug` so that only the name of the type is shown.
 #[macro_export]
 macro_rules! opaque_debug {
-    ($type:ident) => {
+    ($type:ty) => {
         impl ::std::fmt::Debug for $type {
             fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
                 f.debug_struct(stringify!($type)).finish_non_exhaustive()

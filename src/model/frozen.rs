@@ -8,8 +8,8 @@
 //! | Version 2 of the merge rules | Releases up to 0.2.0 | `merge_v2`, `json`, `alignment` |
 //! | Version 3 of the merge rules | Release 0.3.0 | `alignment`; otherwise version 4 without its bounds and checks |
 //! | The export | Each release | [`export`] |
-//! | Purges without findings | Release 0.1.0 | [`purges`], and `removal/purge/frozen.rs` of the volume |
-//! | Pushes without a marker | The first release | `git_clients/push/frozen.rs` of the volume |
+//! | Purges without findings | Release 0.1.0 | [`purges`], and `src/removal/purge/frozen.rs` |
+//! | Pushes without a marker | The first release | `src/pushes/frozen.rs` |
 //!
 //! Pure. Threads: any.
 

@@ -32,7 +32,6 @@ mod overwritten_bytes;
 pub(crate) mod own_commits;
 pub(crate) mod peek;
 pub mod preview_table;
-pub mod save_names;
 pub(crate) mod shared_table;
 pub mod size_holds;
 pub(crate) mod store_writers;
@@ -43,3 +42,5 @@ pub(crate) mod waiting;
 pub(crate) mod write_detector;
 pub(crate) mod write_pause;
 pub(crate) mod write_record;
+
+pub use cellfs_commits::save_names;

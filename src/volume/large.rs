@@ -62,26 +62,13 @@ use cellfs_storage::git::repo::BareRepo;
 use lru::LruCache;
 
 use crate::VolumeResult;
-use crate::error::{ContentFetchError, VolumeError};
+use crate::error::{ContentFetchError, VolumeError, malformed_manifest};
 use crate::history::paths::{manifest_heads, pair_directories};
 use crate::history::store::VolumeStore;
 use crate::history::view::View;
 use crate::inodes::blobs::{descriptor_cache, read_at};
 use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::overlay_file::OverlayFile;
-
-/// The lengths that a git-lfs pointer can have.
-pub(crate) const POINTER_BYTES: std::ops::RangeInclusive<u64> = 126..=144;
-/// A threshold that no file reaches.
-pub const NEVER: u64 = u64::MAX;
-/// Capacity of the cache of parsed manifest heads and open containers.
-const OPEN_FILES_MAX: usize = 64;
-/// Bytes requested per step when fetching a whole file.
-pub(crate) const STEP_BYTES: u64 = 64 << 20;
-/// A copy starts its writeback after each step of this size.
-const WRITEBACK_BYTES: u64 = 16 << 20;
-/// Maximum number of remembered fetch failures.
-const FAILED_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 
 /// Fetches missing large-file content from peers.
 pub trait ContentFetcher: Send + Sync {
@@ -284,17 +271,12 @@ pub(crate) fn read_manifest_node(
 ) -> Result<Arc<Vec<u8>>, ObjectError> {
     let bytes = objs.get(id, object_kind(kind))?;
     if bytes.len() > NODE_BYTES_MAX {
-        return Err(malformed(*id, "the manifest node exceeds the size limit"));
+        return Err(malformed_manifest(
+            *id,
+            "the manifest node exceeds the size limit",
+        ));
     }
     Ok(bytes)
-}
-
-fn malformed(id: Oid, why: impl ToString) -> ObjectError {
-    ObjectError::Malformed {
-        id,
-        expected: "a manifest",
-        why: why.to_string(),
-    }
 }
 
 /// Returns whether the change of a record can affect the paths or attributes of further files.
@@ -569,7 +551,7 @@ impl LargeFiles {
             return Ok(k.clone());
         }
         let bytes = self.repo.get(id, ObjectKind::Blob)?;
-        let head = manifest::parse_head(&bytes).map_err(|e| malformed(*id, e))?;
+        let head = manifest::parse_head(&bytes).map_err(|e| malformed_manifest(*id, e))?;
         let k = Arc::new(OpenLargeFile {
             dropped: read_pages::DroppedSections::default(),
             id: *id,
@@ -752,14 +734,5 @@ impl LargeFiles {
             self.retry_with_fetch(|| self.copy_large(id, to))?;
         }
         Ok(())
-    }
-}
-
-impl From<manifest::ManifestReadError<ObjectError>> for VolumeError {
-    fn from(e: manifest::ManifestReadError<ObjectError>) -> Self {
-        match e {
-            manifest::ManifestReadError::Get(e) => e.into(),
-            manifest::ManifestReadError::Bad(id, e) => malformed(id, e).into(),
-        }
     }
 }

@@ -5,10 +5,7 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `state_files` | Declares each file of a state directory |
-//! | `journal` | Logs the writes that no commit has yet |
-//! | `error` | Names the failures |
-//! | `history` | Stores commits, and derives the view |
+//! | `history` | Finds the paths in a view, and what applies to them |
 //! | `inodes` | Holds the state behind the mounts |
 //! | `large` | Stores, reads and evicts large files |
 //! | `local` | Stores the paths that stay on this node |
@@ -17,17 +14,16 @@
 //! | `receiving` | Moves the inode table to a new view |
 //! | `committing` | Turns writes into commits, on the worker |
 //! | `ordered` | Proposes commits to the voters |
-//! | `export` | Derives the history that git clients see |
-//! | `removal` | Cuts and purges the history |
-//! | `git_clients` | Serves fetches and pushes |
+//! | `removal` | Runs cuts and purges, and deletes expired content |
+//! | `git_clients` | Runs fetches and pushes on the worker |
 //! | `recovery` | Opens what an earlier process has left |
 //! | `fs` | Offers POSIX operations, and access by path |
 //! | `conversion` | Turns existing files into large files |
 //! | `upkeep` | Renews and frees caches while the volume rests |
 //!
-//! The parts are types that own their state, and hold no [`Volume`]. The large files, the export, the
-//! receiver of pushes and the remover of history read through a [`VolumeStore`]; the last two commit
-//! through the trait in `writer.rs`. The limits, the ordered directories, the holds and the upkeep also
+//! The parts are types that own their state, and hold no [`Volume`]. The large files read through a [`VolumeStore`].
+//! So do [`cellfs_export`], [`cellfs_removal`] and [`cellfs_pushes`], which commit through a
+//! [`CommitWriter`]. The limits, the ordered directories, the holds and the upkeep also
 //! share the inode table, the mounts and the queue of the worker. The tree of local paths needs nothing.
 //!
 //! Invariants: only the worker changes the view, with a single swap under the table lock. Objects
@@ -49,6 +45,7 @@ use cellfs_base::disk_reserve::DiskReserve;
 use cellfs_base::durable;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::sync::lock;
+use cellfs_export as export;
 use cellfs_model::lease::LeaseRefusal;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::cache::TrieCache;
@@ -62,14 +59,11 @@ use crate::journal::{Journal, JournalEntry, JournalPatch};
 
 pub mod committing;
 pub mod conversion;
-pub mod error;
-mod export;
 pub mod fs;
 mod git_clients;
 pub mod git_index;
 pub mod history;
 pub mod inodes;
-pub mod journal;
 pub mod large;
 pub mod local;
 pub mod ordered;
@@ -77,7 +71,6 @@ mod receiving;
 pub mod recovery;
 pub mod removal;
 pub mod rules;
-pub mod state_files;
 pub mod upkeep;
 
 use committing::{holds, worker};
@@ -105,20 +98,17 @@ use removal::expire;
 use rules::{ignore, limits};
 
 pub use cellfs_base::ref_update::RequestedRefUpdate;
+pub use cellfs_commits::{AuthorIdentity, VolumeResult, error, journal, state_files};
+pub use cellfs_export::{CloneFilter, ServedCommits, merge_attribute_files};
+pub use cellfs_pushes::{
+    RefVerdict, TokenPaths, UpstreamRelation, UpstreamRewrite, check_object_sizes,
+};
 pub use committing::apply_changes::{ChangeMaker, ChangeRequest};
 pub use committing::level_wait::LevelWaiter;
-pub use export::{CloneFilter, ServedCommits, merge_attribute_files};
-pub use git_clients::push::RefVerdict;
-pub use git_clients::push::check_object_sizes;
-pub use git_clients::push::directories::TokenPaths;
-pub use git_clients::push::upstream::{UpstreamRelation, UpstreamRewrite};
 pub use inodes::mounts::{CacheInvalidator, CloseSource};
 pub use inodes::write_record::HashedChunks;
 pub use rules::ignore::text::{IgnorePatterns, IgnoreVerdict, adds_exception};
 pub use rules::ignore::{LocalEntry, linked_name};
-
-/// Result of an operation on a volume.
-pub type VolumeResult<T> = Result<T, VolumeError>;
 
 /// Identifies a mount of a volume.
 pub type MountId = u64;
@@ -154,23 +144,6 @@ pub trait CommitListener: Send + Sync {
 
     /// Called when a small change of a large file is durable, before the file is hashed.
     fn previewed(&self, _volume: &VolumeName, _preview: FilePreview) {}
-}
-
-/// The local node as an author of commits.
-#[derive(Debug, Clone)]
-pub struct AuthorIdentity {
-    /// The node's key.
-    pub node: NodeId,
-    /// The node's name, used as the git author name.
-    pub name: String,
-}
-
-impl AuthorIdentity {
-    /// Returns the git author's email address.
-    #[must_use]
-    pub fn email(&self) -> String {
-        format!("{}@cellfs", self.node.short())
-    }
 }
 
 /// Where an opened volume gets its inode table and its uncommitted writes from.

@@ -110,18 +110,6 @@ pub(super) struct SnapshotDir {
     next: AtomicU64,
 }
 
-impl From<HistoryError> for VolumeError {
-    fn from(e: HistoryError) -> Self {
-        match e {
-            HistoryError::Records(e) => Self::Records(e),
-            other => {
-                tracing::debug!(error = %other, "no such snapshot");
-                Self::NotFound
-            }
-        }
-    }
-}
-
 fn inode_number(parent: InodeNumber, name: &[u8], snapshot_key: &[u8]) -> InodeNumber {
     let mut h = blake3::Hasher::new();
     h.update(&parent.to_le_bytes())

@@ -1,6 +1,6 @@
 //! The requests of git clients that need the volume's thread.
 //!
-//! [`super::push`] decides pushes, and [`super::publish`] serves fetches. Each request here does its
+//! [`cellfs_pushes`] decides pushes, and [`super::publish`] serves fetches. Each request here does its
 //! slow part on the caller's thread, and then hands the rest to the worker.
 
 use std::collections::HashSet;
@@ -12,10 +12,10 @@ use cellfs_base::ref_update::{FetchReport, PushAdvertisement};
 use cellfs_base::stamp::Dot;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::FileKind;
+use cellfs_pushes::ReceiverSession;
 use cellfs_storage::chunk::Sha256;
 
 use super::publish::{PublishOutcome, PublishedCommit};
-use super::push::ReceiverSession;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::export::read_pointer;

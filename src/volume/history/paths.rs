@@ -19,6 +19,7 @@ use cellfs_model::record::{RecordResult, RecordStore};
 use super::attribute_files::AttributeFileFinder;
 use super::store::VolumeStore;
 use super::view::View;
+pub(crate) use super::view::manifest_heads;
 use crate::{Volume, VolumeResult};
 
 /// Files nested deeper than this limit are treated as having no path.
@@ -407,13 +408,6 @@ pub fn is_below(path: &[u8], above: &[u8]) -> bool {
         || path
             .strip_prefix(above)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
-}
-
-/// Returns the manifest heads of a record's large versions, starting with the visible version.
-pub(crate) fn manifest_heads(record: Option<&Record>) -> Vec<Oid> {
-    let all = record.into_iter().flat_map(Record::all_versions);
-    let large = all.filter(|c| c.kind == FileKind::Large);
-    large.map(|c| c.blob).collect()
 }
 
 /// Returns the names of the deleted directories that existed only for a file that `changes` remove

@@ -1,4 +1,4 @@
-//! Runs the cuts, purges and prunes of [`crate::removal`] in the volume: on the right thread, and
+//! Runs the cuts, purges and prunes of [`cellfs_removal`] in the volume: on the right thread, and
 //! together with the journal, the inode table and the caches, which also hold removed content.
 //!
 //! Invariant: in a prune the journal loses its old entries first, because recovery would store their
@@ -8,20 +8,17 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
-use cellfs_base::sync::lock;
 use cellfs_model::lifetime::VersionVector;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::removal::findings::UnlistedVersion;
+use cellfs_removal::{
+    ContentUsage, CutPlan, HistoryRule, HistoryUsage, LocalHistoryPlan, MirrorPosition, PurgePlan,
+    PurgeSelection, RunningPrune, UsedContent, git_blob, logs_of,
+};
 use cellfs_storage::git::prune;
 use cellfs_storage::git::repo::PrunePermit;
 
-use super::prune::ContentUsage;
-use super::select::logs_of;
-use super::{
-    CutPlan, HistoryRule, HistoryUsage, LocalHistoryPlan, MirrorPosition, PurgePlan,
-    PurgeSelection, RunningPrune, UsedContent, git_blob,
-};
 use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
 use crate::committing::room;
@@ -157,7 +154,7 @@ impl Volume {
         spared: &LocalHistoryPlan,
     ) -> VolumeResult<bool> {
         let _no_repack = prune::lock(&self.repo);
-        lock(&self.remover.progress).awaited_room = None;
+        self.remover.forget_awaited_room();
         let expected = removals.clone();
         let begin = self.run_on_worker(move |worker| worker.begin_prune_phase(&expected))??;
         let Some((view, journal_start)) = begin else {

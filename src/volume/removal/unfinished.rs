@@ -3,40 +3,53 @@
 //! The folder goes on showing such a file whatever the view has, and the file's next commit undoes the command. So a
 //! restore is refused, and a purge unlinks the file. Threads: the volume's.
 
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
 use cellfs_base::clock;
 use cellfs_base::path::VolumePath;
+use cellfs_base::sha256::Sha256Hasher;
 use cellfs_model::record::change::RecordChange;
+use cellfs_removal::{RemovalWriter, UnfinishedFile, WrittenContent, is_within};
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 
-use super::purge::places::is_within;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
-use crate::history::writer::CommitWriter;
 use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;
 use crate::journal::JournalPatch;
 use crate::{Volume, VolumeResult};
 
-/// A file of the folder that has uncommitted content, or that a program has open for writing.
-#[derive(Debug)]
-pub(crate) struct UnfinishedFile {
-    ino: InodeNumber,
-    pub(super) paths: Vec<VolumePath>,
-    pub(super) uncommitted: Option<InodeContent>,
-    /// The file has a last version, which is not empty.
-    pub(super) has_committed_content: bool,
-}
+const BLOCK_BYTES: usize = 1 << 20;
 
-/// Makes the commits of removals, which also affect unfinished files.
-pub(crate) trait RemovalWriter: CommitWriter {
-    /// Lists the unfinished files, except the new ones that may yet become local.
-    fn list_unfinished_files(&self) -> Vec<UnfinishedFile>;
+impl WrittenContent for InodeContent {
+    fn size(&self) -> u64 {
+        self.len()
+    }
 
-    /// Durably unlinks a file if the view has lost the version on which its writes build.
-    fn unlink_if_dropped(&mut self, file: &UnfinishedFile) -> VolumeResult<()>;
+    fn hash(&self, len: u64) -> io::Result<Option<[u8; 32]>> {
+        let mut hasher = Sha256Hasher::default();
+        match self {
+            Self::Memory(bytes) => hasher.update(bytes.as_slice()),
+            Self::Overlay(overlay) => {
+                let file = overlay.file()?;
+                let mut block = vec![0; BLOCK_BYTES];
+                let mut at = 0;
+                while at < len {
+                    let count = file.read_at(&mut block, at)?;
+                    if count == 0 {
+                        break;
+                    }
+                    hasher.update(&block[..count]);
+                    at += count as u64;
+                }
+            }
+            _ => return Ok(None),
+        }
+        Ok(Some(hasher.finish()))
+    }
 }
 
 impl RemovalWriter for VolumeWorker<'_> {
@@ -69,7 +82,7 @@ fn list_files(volume: &Volume) -> Vec<UnfinishedFile> {
                 ino: inode.ino,
                 // A view that cannot be read makes the command fail anyway.
                 paths: table.list_paths(inode).unwrap_or_default(),
-                uncommitted: is_dirty.then(|| inode.data.clone()),
+                uncommitted: is_dirty.then(|| Box::new(inode.data.clone()) as _),
                 has_committed_content: !inode.is_new && inode.shown.blob != empty,
             });
         }

@@ -269,7 +269,9 @@ impl PurgeEraser {
         let erase = move || -> VolumeResult<()> {
             if let Some(scope) = &purge.scope {
                 files.extend(self.inventory.with_version_index(volume, |index| {
-                    volume.remover().cut_off_versions(index, scope)
+                    let contents = index.contents().iter();
+                    let lifetimes = contents.map(|(sha256, history)| (sha256, &history.files));
+                    volume.remover().cut_off_versions(lifetimes, scope)
                 })?);
             }
             if let Some(order) = order_deletion(volume, survey, &files, &HashSet::new(), began_ms)?

@@ -9,6 +9,7 @@ use cellfs_base::sync::lock;
 use cellfs_base::volume_limits::LimitRefusal;
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::{RecordResult, RecordStore, trie};
+use cellfs_storage::chunk::pointer::POINTER_BYTES;
 use cellfs_storage::chunk::{Sha256, manifest, pointer};
 use cellfs_storage::git::objects::{LayeredStore, ObjectKind, ObjectStore};
 
@@ -17,7 +18,6 @@ use crate::VolumeResult;
 use crate::history::store::VolumeStore;
 use crate::history::view::View;
 use crate::inodes::inode::InodeNumber;
-use crate::large::POINTER_BYTES;
 
 const CREDITS_MAX: usize = 1024;
 
