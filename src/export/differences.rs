@@ -21,7 +21,7 @@ fn explains(
     exported: Option<Oid>,
 ) -> RecordResult<bool> {
     let Some(exported) = exported else {
-        return Ok(dir.rules.ignores_file(name) || dir.rules.withholds_file(name));
+        return Ok(dir.rules.hides_file(name));
     };
     let conversion = dir.rules.attributes(name).conversion;
     let entry = dir.entries.get(name).filter(|entry| entry.id != exported);

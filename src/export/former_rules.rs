@@ -13,13 +13,11 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::backup_names::list_save_partners;
 use super::ignore_text::decode_rules;
-use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, TreeListing};
+use super::listing::{self, ATTRIBUTES_FILE, DirectoryPath, IGNORE_FILE, TreeListing, join};
 use super::rules::DirectoryRules;
 
-/// The names that lead from the root of a tree to a directory.
-pub(super) type DirectoryNames = Vec<Vec<u8>>;
 /// File names by their directory.
-pub(super) type FilesByDirectory = BTreeMap<DirectoryNames, BTreeSet<Vec<u8>>>;
+pub(super) type FilesByDirectory = BTreeMap<DirectoryPath, BTreeSet<Vec<u8>>>;
 
 /// A `.gitignore` that lay above a file when a pattern last named the file.
 #[derive(Clone, Copy, Debug)]
@@ -75,7 +73,7 @@ impl DirectoryWithRules {
     pub(super) fn has_named_file(&self, name: &[u8]) -> bool {
         let is_present = self.entries.contains_key(name)
             || listing::original_name(name).is_some_and(|name| self.entries.contains_key(&name));
-        is_present && (self.rules.ignores_file(name) || self.rules.withholds_file(name))
+        is_present && self.rules.hides_file(name)
     }
 
     /// Whether a file of this name is hidden here, or would be if it came as a new file or in a save.
@@ -151,9 +149,7 @@ fn replaces_path_pattern(old: &[u8], new: &[u8], has_other_rules: bool) -> bool 
 }
 
 fn is_unnamed(rules: &DirectoryRules, name: &[u8]) -> bool {
-    !rules.ignores_file(name)
-        && !rules.withholds_file(name)
-        && !rules.attributes(name).clone_ignored
+    !rules.hides_file(name) && !rules.attributes(name).clone_ignored
 }
 
 /// Lists the files that the exported form of a tree lacks, although no rule says anything about them.
@@ -164,7 +160,7 @@ pub(super) fn list_unnamed_files(
 ) -> RecordResult<FilesByDirectory> {
     let mut found = FilesByDirectory::new();
     let mut stack = vec![(
-        DirectoryNames::new(),
+        DirectoryPath::new(),
         content,
         Some(exported),
         DirectoryRules::default(),
@@ -183,10 +179,8 @@ pub(super) fn list_unnamed_files(
                     found.entry(path.clone()).or_default().insert(name);
                 }
             } else if !rules.ignores(&name, is_directory) {
-                let mut below = path.clone();
-                below.push(name.clone());
                 stack.push((
-                    below,
+                    join(&path, &name),
                     entry.id,
                     listing::subtree(&exported, &name),
                     rules.enter(&name),

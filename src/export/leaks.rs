@@ -14,15 +14,14 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use super::commits::{ANONYMOUS_MESSAGE, rewrite};
 use super::former_rules::DirectoryWithRules;
 use super::generated;
-use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, ListedObject, TreeListing};
+use super::listing::{
+    self, ATTRIBUTES_FILE, DirectoryPath, IGNORE_FILE, ListedObject, TreeListing, join,
+};
 use super::rules::DirectoryRules;
 use super::tree::ExportFindings;
 
 /// The number of random characters at the end of the names of rsync's temporary files.
 const RANDOM_SUFFIX_LEN: usize = 6;
-
-/// The names from the root down to a directory.
-pub(super) type DirectoryPath = Vec<Vec<u8>>;
 
 /// A version of a file that a commit has, and that no parent of the commit has.
 pub(super) struct AddedFile {
@@ -239,10 +238,6 @@ impl LeakedFiles {
         }
         Ok(patterns.len())
     }
-}
-
-fn join(path: &[Vec<u8>], name: &[u8]) -> DirectoryPath {
-    path.iter().cloned().chain([name.to_vec()]).collect()
 }
 
 /// Visits each directory with `changes` as the newest commit has it. `trees` are that commit's content tree and its

@@ -33,15 +33,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use self::commits::{CommitExporter, ExportSource};
 pub use self::differences::rules_explain;
-pub use self::filter::CloneFilter;
-pub use self::filter::IgnoredNames;
-pub use self::generated::is_wholly_generated;
-pub use self::generated::merge_attribute_files;
+pub use self::filter::{CloneFilter, IgnoredNames};
+pub use self::generated::{is_wholly_generated, merge_attribute_files};
 pub use self::index::ExportStatus;
 use self::index::{ExportIndex, ExportedCommit};
 use self::reachable::ReachableObjects;
-pub use self::unpublished::LeakVerdict;
-pub use self::unpublished::ServedCommits;
+pub use self::unpublished::{LeakVerdict, ServedCommits};
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 use cellfs_commits::VolumeResult;

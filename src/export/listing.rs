@@ -41,6 +41,13 @@ impl ListedObject {
 
 pub(super) type TreeListing = BTreeMap<Vec<u8>, ListedObject>;
 
+/// The names from the root down to a directory.
+pub(super) type DirectoryPath = Vec<Vec<u8>>;
+
+pub(super) fn join(path: &[Vec<u8>], name: &[u8]) -> DirectoryPath {
+    path.iter().cloned().chain([name.to_vec()]).collect()
+}
+
 /// Reads a tree; `None` reads as an empty tree.
 pub(super) fn read(objects: &dyn ObjectStore, tree: Option<Oid>) -> RecordResult<TreeListing> {
     let entries = tree.map(|id| git_tree::read(objects, &id)).transpose()?;

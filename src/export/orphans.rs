@@ -17,11 +17,10 @@ use cellfs_storage::git::objects::{ObjectStore, RedactedStore};
 
 use super::commits::{CommitExporter, ExportSource, is_folder_commit};
 use super::former_rules::{
-    DirectoryNames, DirectoryWithRules, FilesByDirectory, FormerIgnoreFile, diff_rule_files,
-    list_unnamed_files,
+    DirectoryWithRules, FilesByDirectory, FormerIgnoreFile, diff_rule_files, list_unnamed_files,
 };
 use super::index::{ExportIndex, ExportStatus};
-use super::listing::IGNORE_FILE;
+use super::listing::{DirectoryPath, IGNORE_FILE};
 use super::trash_moves::{TrashedItems, diff_trashes};
 use super::{HistoryExport, INDEX_FILE};
 
@@ -42,7 +41,7 @@ pub struct OrphanedFile {
 /// Hidden files of one directory that lost their patterns in the same commit.
 #[derive(Debug)]
 struct UnnamedFiles {
-    directory: DirectoryNames,
+    directory: DirectoryPath,
     names: Vec<Vec<u8>>,
     former: Vec<FormerIgnoreFile>,
 }
@@ -68,7 +67,7 @@ struct FormerRuleSearch<'a> {
     objects: &'a dyn ObjectStore,
     pending: FilesByDirectory,
     /// The pending files that have come out of a trash, each with its blob, and whose way there is not found yet.
-    put_back: BTreeMap<DirectoryNames, BTreeMap<Vec<u8>, Oid>>,
+    put_back: BTreeMap<DirectoryPath, BTreeMap<Vec<u8>, Oid>>,
     found: Vec<UnnamedFiles>,
 }
 

@@ -229,6 +229,10 @@ impl DirectoryRules {
         self.withholds(name, is_directory)
     }
 
+    pub(super) fn hides_file(&self, name: &[u8]) -> bool {
+        self.ignores_file(name) || self.withholds_file(name)
+    }
+
     /// Whether these rules hide the file that `names` lead to. Rule files on the way are not read.
     pub(super) fn hides_file_at(&self, names: &[Vec<u8>]) -> bool {
         let Some((name, above)) = names.split_last() else {
@@ -237,7 +241,7 @@ impl DirectoryRules {
         let rules = above
             .iter()
             .fold(self.clone(), |rules, dir| rules.enter(dir));
-        rules.ignores_file(name) || rules.withholds_file(name)
+        rules.hides_file(name)
     }
 
     /// Returns paths below the directory that the ignore patterns may match, as lists of names. A

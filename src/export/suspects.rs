@@ -12,7 +12,8 @@ use cellfs_model::record::model::RawOid;
 use cellfs_storage::git::objects::ObjectStore;
 use serde::{Deserialize, Serialize};
 
-use super::leaks::{AddedFile, DirectoryPath, read_changes, select_ignored, visit_directories};
+use super::leaks::{AddedFile, read_changes, select_ignored, visit_directories};
+use super::listing::DirectoryPath;
 
 /// No file has this name. Among a directory's names, it stands for the save of a hidden file.
 const HIDDEN_SAVE: &[u8] = b"";

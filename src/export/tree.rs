@@ -304,7 +304,7 @@ impl TreeExport<'_> {
         let mut stays_hidden = false;
         for parent in parents().filter(|p| p.content.get(name).is_some_and(|e| !e.is_tree())) {
             stays_hidden = true;
-            let was_named = parent.rules.ignores_file(name) || parent.rules.withholds_file(name);
+            let was_named = parent.rules.hides_file(name);
             findings.needs_refresh |= was_named;
         }
         // Only the history says whether such a new file is secret. The node reads that before a refresh.

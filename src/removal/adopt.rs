@@ -134,10 +134,7 @@ fn push_crosses_cut(
 }
 
 fn lacks_cut(head: &HeadInfo, removals: &HistoryRemovals) -> bool {
-    let mut notes = removals
-        .cuts
-        .iter()
-        .filter(|(_, cut)| !cut.points.is_empty());
+    let mut notes = removals.cuts_with_points();
     notes.any(|(note, _)| !head.has_seen(note.stamp.dot()))
 }
 
@@ -229,9 +226,8 @@ impl HistoryRemover {
                 points: merged.points.clone(),
                 snapshots: snapshots.into_iter().rev().collect(),
                 ref_patterns: merged
-                    .cuts
-                    .iter()
-                    .find(|(_, cut)| !cut.points.is_empty())
+                    .cuts_with_points()
+                    .next()
                     .map(|(_, cut)| cut.ref_patterns.clone())
                     .unwrap_or_default(),
                 ..HistoryCut::default()

@@ -213,10 +213,7 @@ impl HistoryRemover {
         snapshots.extend(recent.cloned());
         snapshots.extend(self.keep_store_sides(&view, &points)?);
         let snapshots = Vec::from_iter(snapshots.into_iter().rev());
-        let mut notes = removals
-            .cuts
-            .iter()
-            .filter(|(_, cut)| !cut.points.is_empty());
+        let mut notes = removals.cuts_with_points();
         let is_new = points != removals.points
             || !snapshots.iter().eq(removals.snapshots())
             || notes.any(|(_, cut)| cut.ref_patterns != rule.ref_patterns);

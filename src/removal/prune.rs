@@ -24,7 +24,7 @@ use cellfs_model::record::model::FileKind;
 use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::state::{MULTI_VERSION, read_list};
 use cellfs_storage::git::gc;
-use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs_storage::git::objects::ObjectStore;
 use cellfs_storage::git::prune::{KeptPacks, ObjectList};
 use cellfs_storage::git::repo::PrunePermit;
 
@@ -344,11 +344,10 @@ impl RunningPrune {
 
     /// Marks what the inode table uses. This comes after all other marks.
     pub fn mark_used(&mut self, view: &View, used: &[UsedContent]) -> VolumeResult<()> {
-        let empty = id_of(ObjectKind::Blob, b"");
         for UsedContent { kind, blob, usage } in used {
             let is_unnamed = *usage != ContentUsage::Shown
                 && kind.has_bytes()
-                && *blob != empty
+                && !blob.is_empty_blob()
                 && !self.live.contains(blob)
                 && !self.removals.objects.blobs.contains(blob);
             if is_unnamed && !self.removals.cuts.is_empty() && self.remover.repo.has(blob)? {

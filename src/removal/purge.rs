@@ -33,7 +33,6 @@ use cellfs_model::record::removal::findings::UnlistedVersion;
 use cellfs_model::record::removal::{HistoryRemovals, PurgeOrder, PurgeScope};
 use cellfs_model::record::state::{RecordState, link_list, read_list};
 use cellfs_model::record::{RecordResult, RecordStore, git_tree};
-use cellfs_storage::chunk::manifest::ManifestHead;
 use cellfs_storage::chunk::{Sha256, pointer};
 use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore, id_of};
 
@@ -133,14 +132,7 @@ pub(super) fn content_hash(objs: &dyn ObjectStore, blob: &Oid) -> RecordResult<(
 
 /// Returns the id of the git-lfs pointer to content.
 pub(super) fn pointer_id(sha256: Sha256, len: u64) -> Oid {
-    // A pointer names no manifest.
-    let head = ManifestHead {
-        len,
-        sha256,
-        top: Oid::from([0; 20]),
-        level: 1,
-    };
-    id_of(ObjectKind::Blob, &pointer::pointer(&head))
+    id_of(ObjectKind::Blob, &pointer::text(&sha256, len))
 }
 
 /// Returns whether one of `heads` has `blob` in a file.
@@ -426,9 +418,8 @@ impl HistoryRemover {
                 .retain(|id, _| !exported.0.contains_key(id) || spared.0.contains_key(id));
         }
 
-        let empty = id_of(ObjectKind::Blob, b"");
         found.0.retain(|id, version| {
-            *id != empty
+            !id.is_empty_blob()
                 && before_ms.is_none_or(|ms| version.time_ms < ms)
                 && !matches!(objs.has(id), Ok(false))
         });

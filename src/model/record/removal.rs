@@ -274,12 +274,15 @@ impl HistoryRemovals {
         CutStore { objs, removed }
     }
 
+    /// Returns the cuts that remove commits. A note without points only excuses parents that a push did not bring.
+    pub fn cuts_with_points(&self) -> impl Iterator<Item = &(RefValue, HistoryCut)> {
+        self.cuts.iter().filter(|(_, cut)| !cut.points.is_empty())
+    }
+
     /// Returns the notes that remove objects.
     pub fn notes(&self) -> impl Iterator<Item = &RefValue> {
-        // A note without points only excuses parents that a push did not bring.
-        let cuts = self.cuts.iter().filter(|(_, cut)| !cut.points.is_empty());
-        cuts.map(|(note, _)| note)
-            .chain(self.purges.iter().map(|(note, _)| note))
+        let cuts = self.cuts_with_points().map(|(note, _)| note);
+        cuts.chain(self.purges.iter().map(|(note, _)| note))
     }
 }
 

@@ -22,16 +22,12 @@ use crate::history::writer::CommitWriter;
 /// interval, because a fetch must have the writes of its own node.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The commit that git clients get.
-pub(crate) struct PublishedCommit {
-    pub(super) commit: Option<Oid>,
-    /// The commit is the final form of the view.
-    pub(super) is_final: bool,
-}
-
 /// The outcome of an attempt to publish the view.
 pub(crate) enum PublishOutcome {
-    Shown(PublishedCommit),
+    /// git clients get this commit, which is the final form of the view.
+    Final(Option<Oid>),
+    /// git clients get this commit until a later attempt.
+    Provisional(Option<Oid>),
     /// The next attempt needs to know which of these commits other members have served.
     AskMembers(Vec<Oid>),
 }
@@ -47,20 +43,14 @@ impl VolumeWorker<'_> {
         let v = self.volume;
         let view = v.view();
         let Some(commit) = view.commit else {
-            return Ok(PublishOutcome::Shown(PublishedCommit {
-                commit: None,
-                is_final: true,
-            }));
+            return Ok(PublishOutcome::Final(None));
         };
         if !v.repo().has(&commit)? {
             let recent = self
                 .last_checkpoint
                 .is_some_and(|t| t.elapsed() < CHECKPOINT_INTERVAL);
             if recent && let Some(last) = v.store.shown_commit(&view)? {
-                return Ok(PublishOutcome::Shown(PublishedCommit {
-                    commit: Some(last),
-                    is_final: false,
-                }));
+                return Ok(PublishOutcome::Provisional(Some(last)));
             }
             self.checkpoint(&view)?;
             self.last_checkpoint = Some(Instant::now());
@@ -85,10 +75,7 @@ impl VolumeWorker<'_> {
         }
         self.flush_held()?;
         v.ref_files.write_default(&view, commit)?;
-        Ok(PublishOutcome::Shown(PublishedCommit {
-            commit: Some(commit),
-            is_final: true,
-        }))
+        Ok(PublishOutcome::Final(Some(commit)))
     }
 
     /// Adds a refresh commit if the export of the view's commit does not follow the folder's
@@ -121,19 +108,13 @@ impl VolumeWorker<'_> {
             Err(VolumeError::ReadOnly) => {
                 self.flush_held()?;
                 volume.ref_files.update(&view);
-                return Ok(PublishOutcome::Shown(PublishedCommit {
-                    commit: shown()?,
-                    is_final: false,
-                }));
+                return Ok(PublishOutcome::Provisional(shown()?));
             }
             other => other?,
         }
 
         let Some(content) = view.commit else {
-            return Ok(PublishOutcome::Shown(PublishedCommit {
-                commit: None,
-                is_final: true,
-            }));
+            return Ok(PublishOutcome::Final(None));
         };
         let (commit, is_final) = if volume.repo().has(&content)? {
             let is_final = volume.export.refresh_message(&view, content)?.is_none();
@@ -147,19 +128,17 @@ impl VolumeWorker<'_> {
                 LeakVerdict::Clean => {}
                 LeakVerdict::AskMembers(commits) => return Ok(PublishOutcome::AskMembers(commits)),
                 LeakVerdict::Replace(_) => {
-                    return Ok(PublishOutcome::Shown(PublishedCommit {
-                        commit: shown()?,
-                        is_final: false,
-                    }));
+                    return Ok(PublishOutcome::Provisional(shown()?));
                 }
             }
             self.flush_held()?;
             volume.ref_files.write_default(&view, commit)?;
         }
-        Ok(PublishOutcome::Shown(PublishedCommit {
-            commit: shown()?,
-            is_final,
-        }))
+        Ok(if is_final {
+            PublishOutcome::Final(shown()?)
+        } else {
+            PublishOutcome::Provisional(shown()?)
+        })
     }
 
     /// Returns the exported commit of the newest head that contains `shown`. Every later view

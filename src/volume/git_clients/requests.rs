@@ -15,7 +15,7 @@ use cellfs_model::record::model::FileKind;
 use cellfs_pushes::ReceiverSession;
 use cellfs_storage::chunk::Sha256;
 
-use super::publish::{PublishOutcome, PublishedCommit};
+use super::publish::PublishOutcome;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::export::read_pointer;
@@ -41,9 +41,8 @@ impl Volume {
     /// If the store fails.
     pub fn publish_main(&self) -> VolumeResult<Option<Oid>> {
         self.settle_for_git()?;
-        Ok(self
-            .publish_with(|worker, served| worker.publish_main(served))?
-            .commit)
+        let (commit, _) = self.publish_with(|worker, served| worker.publish_main(served))?;
+        Ok(commit)
     }
 
     /// Like [`Volume::publish_main`], but makes no commit. Returns whether git clients now get
@@ -52,21 +51,23 @@ impl Volume {
     /// # Errors
     /// If the store fails.
     pub fn publish_without_commit(&self) -> VolumeResult<bool> {
-        Ok(self
-            .publish_with(|worker, served| worker.publish_without_commit(served))?
-            .is_final)
+        let (_, is_final) =
+            self.publish_with(|worker, served| worker.publish_without_commit(served))?;
+        Ok(is_final)
     }
 
-    /// Runs `attempt` on the worker, and once more with the members' answer if it asks for one.
+    /// Runs `attempt` on the worker, and once more with the members' answer if it asks for one. Returns the commit that
+    /// git clients get, and whether that is final.
     fn publish_with(
         &self,
         attempt: fn(&mut VolumeWorker<'_>, Option<&[Oid]>) -> VolumeResult<PublishOutcome>,
-    ) -> VolumeResult<PublishedCommit> {
+    ) -> VolumeResult<(Option<Oid>, bool)> {
         let mut served: Option<Vec<Oid>> = None;
         loop {
             self.export.catch_up()?;
             match self.run_on_worker(move |worker| attempt(worker, served.as_deref()))?? {
-                PublishOutcome::Shown(published) => return Ok(published),
+                PublishOutcome::Final(commit) => return Ok((commit, true)),
+                PublishOutcome::Provisional(commit) => return Ok((commit, false)),
                 PublishOutcome::AskMembers(ids) => served = Some(self.export.ask_members(&ids)),
             }
         }

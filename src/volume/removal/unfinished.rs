@@ -12,7 +12,6 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::sha256::Sha256Hasher;
 use cellfs_model::record::change::RecordChange;
 use cellfs_removal::{RemovalWriter, UnfinishedFile, WrittenContent, is_within};
-use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
@@ -58,7 +57,32 @@ impl RemovalWriter for VolumeWorker<'_> {
     }
 
     fn unlink_if_dropped(&mut self, file: &UnfinishedFile) -> VolumeResult<()> {
-        unlink_if_dropped(self.volume, file)
+        let volume = self.volume;
+        let mut table = volume.lock();
+        let Some(inode) = table.inodes.get(&file.ino) else {
+            return Ok(());
+        };
+        let has_moved = table
+            .list_paths(inode)?
+            .iter()
+            .any(|path| !file.paths.contains(path));
+        if inode.removed || has_moved || inode.lease.is_some() {
+            return Ok(());
+        }
+        let view = table.shared_view();
+        for version in &inode.shown.versions {
+            let record = view.state.record(volume.source(view), version.id)?;
+            let mut current = record.iter().flat_map(|record| &record.content);
+            if current.any(|content| content.stamp.dot() == version.content) {
+                return Ok(());
+            }
+        }
+
+        let stale = unlink(volume, &mut table, file.ino)?;
+        drop(table);
+        volume.invalidate_mounts(None, stale);
+        volume.wake();
+        Ok(volume.journal().sync(volume.journal().last())?)
     }
 }
 
@@ -72,7 +96,6 @@ fn list_files(volume: &Volume) -> Vec<UnfinishedFile> {
     }
 
     let now = Instant::now();
-    let empty = id_of(ObjectKind::Blob, b"");
     let mut files = Vec::new();
     for inode in table.inodes.values() {
         let is_dirty = table.is_dirty(inode.ino);
@@ -83,41 +106,13 @@ fn list_files(volume: &Volume) -> Vec<UnfinishedFile> {
                 // A view that cannot be read makes the command fail anyway.
                 paths: table.list_paths(inode).unwrap_or_default(),
                 uncommitted: is_dirty.then(|| Box::new(inode.data.clone()) as _),
-                has_committed_content: !inode.is_new && inode.shown.blob != empty,
+                has_committed_content: !inode.is_new && !inode.shown.blob.is_empty_blob(),
             });
         }
     }
     drop(table);
     volume.invalidate_mounts(None, stale);
     files
-}
-
-fn unlink_if_dropped(volume: &Volume, file: &UnfinishedFile) -> VolumeResult<()> {
-    let mut table = volume.lock();
-    let Some(inode) = table.inodes.get(&file.ino) else {
-        return Ok(());
-    };
-    let has_moved = table
-        .list_paths(inode)?
-        .iter()
-        .any(|path| !file.paths.contains(path));
-    if inode.removed || has_moved || inode.lease.is_some() {
-        return Ok(());
-    }
-    let view = table.shared_view();
-    for version in &inode.shown.versions {
-        let record = view.state.record(volume.source(view), version.id)?;
-        let mut current = record.iter().flat_map(|record| &record.content);
-        if current.any(|content| content.stamp.dot() == version.content) {
-            return Ok(());
-        }
-    }
-
-    let stale = unlink(volume, &mut table, file.ino)?;
-    drop(table);
-    volume.invalidate_mounts(None, stale);
-    volume.wake();
-    Ok(volume.journal().sync(volume.journal().last())?)
 }
 
 fn unlink(
