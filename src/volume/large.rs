@@ -70,6 +70,17 @@ use crate::inodes::blobs::{descriptor_cache, read_at};
 use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::overlay_file::OverlayFile;
 
+/// A threshold that no file reaches.
+pub const NEVER: u64 = u64::MAX;
+/// Capacity of the cache of parsed manifest heads and open containers.
+const OPEN_FILES_MAX: usize = 64;
+/// Bytes requested per step when fetching a whole file.
+pub(crate) const STEP_BYTES: u64 = 64 << 20;
+/// A copy starts its writeback after each step of this size.
+const WRITEBACK_BYTES: u64 = 16 << 20;
+/// Maximum number of remembered fetch failures.
+const FAILED_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
+
 /// Fetches missing large-file content from peers.
 pub trait ContentFetcher: Send + Sync {
     /// Blocks until `range` of the file with manifest `head` is in the chunk store.

@@ -10,17 +10,6 @@ use super::manifest::ManifestHead;
 
 /// The lengths that a git-lfs pointer can have.
 pub const POINTER_BYTES: std::ops::RangeInclusive<u64> = 126..=144;
-/// A threshold that no file reaches.
-pub const NEVER: u64 = u64::MAX;
-/// Capacity of the cache of parsed manifest heads and open containers.
-const OPEN_FILES_MAX: usize = 64;
-/// Bytes requested per step when fetching a whole file.
-pub const STEP_BYTES: u64 = 64 << 20;
-/// A copy starts its writeback after each step of this size.
-const WRITEBACK_BYTES: u64 = 16 << 20;
-/// Maximum number of remembered fetch failures.
-const FAILED_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
-
 /// Exclusive upper bound on the size of a pointer.
 pub const POINTER_BYTES_MAX: usize = 1024;
 

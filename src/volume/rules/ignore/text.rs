@@ -5,7 +5,8 @@ use std::borrow::Cow;
 use bstr::ByteSlice;
 use cellfs_base::path::VolumePath;
 use cellfs_base::text_file::UTF8_BOM;
-use cellfs_export::ignore_text::{UnreadableRules, decode_rules, last_match};
+use cellfs_export::ignore_text::UnreadableRules;
+pub(super) use cellfs_export::ignore_text::{decode_rules, last_match};
 use cellfs_storage::chunk::pointer::parse_pointer;
 use gix_glob::Pattern;
 
