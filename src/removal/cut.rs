@@ -213,10 +213,10 @@ impl HistoryRemover {
         snapshots.extend(recent.cloned());
         snapshots.extend(self.keep_store_sides(&view, &points)?);
         let snapshots = Vec::from_iter(snapshots.into_iter().rev());
-        let mut notes = removals.cuts_with_points();
+        let has_other_patterns = |(_, cut): &(_, HistoryCut)| cut.ref_patterns != rule.ref_patterns;
         let is_new = points != removals.points
             || !snapshots.iter().eq(removals.snapshots())
-            || notes.any(|(_, cut)| cut.ref_patterns != rule.ref_patterns);
+            || removals.cuts_with_points().any(has_other_patterns);
         let ref_patterns = rule.ref_patterns.clone();
         Ok(CutPlan {
             cut: HistoryCut {
