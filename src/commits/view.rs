@@ -5,6 +5,7 @@ use std::sync::Arc;
 use cellfs_base::format::MergeRules;
 use cellfs_base::id::{BranchId, NodeId, Oid};
 use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_model::lease::OrderedHead;
 use cellfs_model::record::commit::{UnrecordedCommit, has_seen, join_seen};
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::removal::{HistoryRemovals, PurgeOrder};
@@ -54,6 +55,16 @@ impl HeadInfo {
             .iter()
             .filter(|(note, _)| !self.has_seen(note.stamp.dot()));
         unseen.map(|(_, order)| order)
+    }
+}
+
+impl From<&HeadInfo> for OrderedHead {
+    fn from(head: &HeadInfo) -> Self {
+        Self {
+            node: head.node,
+            dot: head.stamp.dot(),
+            id: head.id,
+        }
     }
 }
 

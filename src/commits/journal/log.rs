@@ -22,7 +22,6 @@ const DAMAGED_DIR: &str = "damaged";
 
 /// A failed journal operation.
 #[derive(Debug, Clone, thiserror::Error)]
-#[non_exhaustive]
 pub enum JournalError {
     /// An earlier write or fsync failed; see [`crate::journal`].
     #[error("the journal is poisoned since {0}; repair the disk, then restart the node")]

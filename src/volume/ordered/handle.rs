@@ -21,7 +21,6 @@ use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
-use crate::history::view::HeadInfo;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::locks::FileLock;
@@ -69,16 +68,6 @@ pub struct ProposalSnapshot {
     pub withdrawals: u64,
     /// The answers to the requests in the commits.
     pub answers: Vec<StoredAnswer>,
-}
-
-impl From<&HeadInfo> for OrderedHead {
-    fn from(head: &HeadInfo) -> Self {
-        Self {
-            node: head.node,
-            dot: head.stamp.dot(),
-            id: head.id,
-        }
-    }
 }
 
 /// The ordered directories of a volume.
