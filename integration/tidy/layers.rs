@@ -55,9 +55,6 @@ const ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
         parent: "volume",
         modules: &[
-            "state_files",
-            "journal",
-            "error",
             "history",
             "inodes",
             "large",
@@ -67,7 +64,6 @@ const ORDERS: &[ModuleOrder] = &[
             "receiving",
             "committing",
             "ordered",
-            "export",
             "removal",
             "git_clients",
             "recovery",
@@ -169,7 +165,7 @@ const LIMITS: &[ImportLimit] = &[
     limit("network::peers", &["control", "gossip", "network"]),
     limit("network::replicator", &["storage", "model::record"]),
     limit("network::transfer", &["storage", "network"]),
-    limit("volume::journal", &["model::record"]),
+    limit("commits::journal", &["model::record"]),
     limit("services::lifecycle", &["control"]),
     limit(
         "interfaces::fuse",

@@ -61,7 +61,7 @@ use cellfs_storage::git::repo::BareRepo;
 use lru::LruCache;
 
 use crate::VolumeResult;
-use crate::error::{ContentFetchError, VolumeError};
+use crate::error::{ContentFetchError, VolumeError, malformed_manifest};
 use crate::history::paths::{manifest_heads, pair_directories};
 use crate::history::store::VolumeStore;
 use crate::history::view::View;
@@ -69,8 +69,6 @@ use crate::inodes::blobs::{descriptor_cache, read_at};
 use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::overlay_file::OverlayFile;
 
-/// The lengths that a git-lfs pointer can have.
-pub(crate) const POINTER_BYTES: std::ops::RangeInclusive<u64> = 126..=144;
 /// A threshold that no file reaches.
 pub const NEVER: u64 = u64::MAX;
 /// Capacity of the cache of parsed manifest heads and open containers.
@@ -284,17 +282,12 @@ pub(crate) fn read_manifest_node(
 ) -> Result<Arc<Vec<u8>>, ObjectError> {
     let bytes = objs.get(id, object_kind(kind))?;
     if bytes.len() > NODE_BYTES_MAX {
-        return Err(malformed(*id, "the manifest node exceeds the size limit"));
+        return Err(malformed_manifest(
+            *id,
+            "the manifest node exceeds the size limit",
+        ));
     }
     Ok(bytes)
-}
-
-fn malformed(id: Oid, why: impl ToString) -> ObjectError {
-    ObjectError::Malformed {
-        id,
-        expected: "a manifest",
-        why: why.to_string(),
-    }
 }
 
 /// Returns whether the change of a record can affect the paths or attributes of further files.
@@ -569,7 +562,7 @@ impl LargeFiles {
             return Ok(k.clone());
         }
         let bytes = self.repo.get(id, ObjectKind::Blob)?;
-        let head = manifest::parse_head(&bytes).map_err(|e| malformed(*id, e))?;
+        let head = manifest::parse_head(&bytes).map_err(|e| malformed_manifest(*id, e))?;
         let k = Arc::new(OpenLargeFile {
             dropped: read_pages::DroppedSections::default(),
             id: *id,
@@ -752,14 +745,5 @@ impl LargeFiles {
             self.retry_with_fetch(|| self.copy_large(id, to))?;
         }
         Ok(())
-    }
-}
-
-impl From<manifest::ManifestReadError<ObjectError>> for VolumeError {
-    fn from(e: manifest::ManifestReadError<ObjectError>) -> Self {
-        match e {
-            manifest::ManifestReadError::Get(e) => e.into(),
-            manifest::ManifestReadError::Bad(id, e) => malformed(id, e).into(),
-        }
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! The export has lists of its own, because the ids of its commits depend on them.
 
+use crate::database_name;
 use bstr::ByteSlice;
 use cellfs_base::path::VolumePath;
-use cellfs_programs::database_name;
 
 use crate::syncthing::CONFLICT_INFIX;
 

@@ -8,6 +8,8 @@
 use super::Sha256;
 use super::manifest::ManifestHead;
 
+/// The lengths that a git-lfs pointer can have.
+pub const POINTER_BYTES: std::ops::RangeInclusive<u64> = 126..=144;
 /// Exclusive upper bound on the size of a pointer.
 pub const POINTER_BYTES_MAX: usize = 1024;
 

@@ -3,40 +3,52 @@
 //! The folder goes on showing such a file whatever the view has, and the file's next commit undoes the command. So a
 //! restore is refused, and a purge unlinks the file. Threads: the volume's.
 
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
 use cellfs_base::clock;
 use cellfs_base::path::VolumePath;
+use cellfs_base::sha256::Sha256Hasher;
 use cellfs_model::record::change::RecordChange;
-use cellfs_storage::git::objects::{ObjectKind, id_of};
+use cellfs_removal::{RemovalWriter, UnfinishedFile, WrittenContent, is_within};
 
-use super::purge::places::is_within;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
-use crate::history::writer::CommitWriter;
 use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;
 use crate::journal::JournalPatch;
 use crate::{Volume, VolumeResult};
 
-/// A file of the folder that has uncommitted content, or that a program has open for writing.
-#[derive(Debug)]
-pub(crate) struct UnfinishedFile {
-    ino: InodeNumber,
-    pub(super) paths: Vec<VolumePath>,
-    pub(super) uncommitted: Option<InodeContent>,
-    /// The file has a last version, which is not empty.
-    pub(super) has_committed_content: bool,
-}
+const BLOCK_BYTES: usize = 1 << 20;
 
-/// Makes the commits of removals, which also affect unfinished files.
-pub(crate) trait RemovalWriter: CommitWriter {
-    /// Lists the unfinished files, except the new ones that may yet become local.
-    fn list_unfinished_files(&self) -> Vec<UnfinishedFile>;
+impl WrittenContent for InodeContent {
+    fn size(&self) -> u64 {
+        self.len()
+    }
 
-    /// Durably unlinks a file if the view has lost the version on which its writes build.
-    fn unlink_if_dropped(&mut self, file: &UnfinishedFile) -> VolumeResult<()>;
+    fn hash(&self, len: u64) -> io::Result<Option<[u8; 32]>> {
+        let mut hasher = Sha256Hasher::default();
+        match self {
+            Self::Memory(bytes) => hasher.update(bytes.as_slice()),
+            Self::Overlay(overlay) => {
+                let file = overlay.file()?;
+                let mut block = vec![0; BLOCK_BYTES];
+                let mut at = 0;
+                while at < len {
+                    let count = file.read_at(&mut block, at)?;
+                    if count == 0 {
+                        break;
+                    }
+                    hasher.update(&block[..count]);
+                    at += count as u64;
+                }
+            }
+            _ => return Ok(None),
+        }
+        Ok(Some(hasher.finish()))
+    }
 }
 
 impl RemovalWriter for VolumeWorker<'_> {
@@ -45,7 +57,32 @@ impl RemovalWriter for VolumeWorker<'_> {
     }
 
     fn unlink_if_dropped(&mut self, file: &UnfinishedFile) -> VolumeResult<()> {
-        unlink_if_dropped(self.volume, file)
+        let volume = self.volume;
+        let mut table = volume.lock();
+        let Some(inode) = table.inodes.get(&file.ino) else {
+            return Ok(());
+        };
+        let has_moved = table
+            .list_paths(inode)?
+            .iter()
+            .any(|path| !file.paths.contains(path));
+        if inode.removed || has_moved || inode.lease.is_some() {
+            return Ok(());
+        }
+        let view = table.shared_view();
+        for version in &inode.shown.versions {
+            let record = view.state.record(volume.source(view), version.id)?;
+            let mut current = record.iter().flat_map(|record| &record.content);
+            if current.any(|content| content.stamp.dot() == version.content) {
+                return Ok(());
+            }
+        }
+
+        let stale = unlink(volume, &mut table, file.ino)?;
+        drop(table);
+        volume.invalidate_mounts(None, stale);
+        volume.wake();
+        Ok(volume.journal().sync(volume.journal().last())?)
     }
 }
 
@@ -59,7 +96,6 @@ fn list_files(volume: &Volume) -> Vec<UnfinishedFile> {
     }
 
     let now = Instant::now();
-    let empty = id_of(ObjectKind::Blob, b"");
     let mut files = Vec::new();
     for inode in table.inodes.values() {
         let is_dirty = table.is_dirty(inode.ino);
@@ -69,42 +105,14 @@ fn list_files(volume: &Volume) -> Vec<UnfinishedFile> {
                 ino: inode.ino,
                 // A view that cannot be read makes the command fail anyway.
                 paths: table.list_paths(inode).unwrap_or_default(),
-                uncommitted: is_dirty.then(|| inode.data.clone()),
-                has_committed_content: !inode.is_new && inode.shown.blob != empty,
+                uncommitted: is_dirty.then(|| Box::new(inode.data.clone()) as _),
+                has_committed_content: !inode.is_new && !inode.shown.blob.is_empty_blob(),
             });
         }
     }
     drop(table);
     volume.invalidate_mounts(None, stale);
     files
-}
-
-fn unlink_if_dropped(volume: &Volume, file: &UnfinishedFile) -> VolumeResult<()> {
-    let mut table = volume.lock();
-    let Some(inode) = table.inodes.get(&file.ino) else {
-        return Ok(());
-    };
-    let has_moved = table
-        .list_paths(inode)?
-        .iter()
-        .any(|path| !file.paths.contains(path));
-    if inode.removed || has_moved || inode.lease.is_some() {
-        return Ok(());
-    }
-    let view = table.shared_view();
-    for version in &inode.shown.versions {
-        let record = view.state.record(volume.source(view), version.id)?;
-        let mut current = record.iter().flat_map(|record| &record.content);
-        if current.any(|content| content.stamp.dot() == version.content) {
-            return Ok(());
-        }
-    }
-
-    let stale = unlink(volume, &mut table, file.ino)?;
-    drop(table);
-    volume.invalidate_mounts(None, stale);
-    volume.wake();
-    Ok(volume.journal().sync(volume.journal().last())?)
 }
 
 fn unlink(
