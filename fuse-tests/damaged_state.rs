@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use cellfs_volume::state_files::{DamageAnswer, DeclaredFile, LossAnswer, STATE_FILES};
+use cellfs_commits::state_files::{DamageAnswer, DeclaredFile, LossAnswer, STATE_FILES};
 use harness::edits::files;
 use harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, run, tree, wait_until};
 

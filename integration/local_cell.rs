@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::ref_update::FetchReport;
+use cellfs_commits::view::HeadInfo;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::git_commit;
 use cellfs_model::record::git_commit::GitCommit;
@@ -14,15 +15,15 @@ use cellfs_model::record::git_tree::TreeEntry;
 use cellfs_model::record::model::FileKind;
 use cellfs_network::replicator::exchange;
 use cellfs_network::replicator::exchange::HaveSet;
+use cellfs_pushes::RefVerdict;
 use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
 use cellfs_storage::git::repo::BareRepo;
 use cellfs_storage::git::{closure, incoming};
 use cellfs_volume::VolumeStart;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::{CallerCredentials, OpenAccess, SetAttr, VolumeFs};
-use cellfs_volume::history::view::HeadInfo;
 use cellfs_volume::inodes::inode::{InodeNumber, ROOT_INO};
-use cellfs_volume::{AuthorIdentity, CommitListener, RefVerdict, RequestedRefUpdate, Volume};
+use cellfs_volume::{AuthorIdentity, CommitListener, RequestedRefUpdate, Volume};
 
 /// The text of each file by its path.
 pub(crate) type FileTexts = BTreeMap<String, String>;

@@ -17,11 +17,11 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::retention_policy::RetentionPolicy;
 use cellfs_base::stamp::Dot;
 use cellfs_model::record::git_tree;
+use cellfs_removal::LocalHistoryPlan;
+use cellfs_removal::{HistoryRule, PurgeSelection};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::fs::{RawFolderName, RenameMode};
 use cellfs_volume::inodes::inode::ROOT_INO;
-use cellfs_volume::removal::LocalHistoryPlan;
-use cellfs_volume::removal::{HistoryRule, PurgeSelection};
 use harness::{git, rounds};
 
 use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};

@@ -20,8 +20,9 @@ use cellfs_base::io_error::{if_present, ignore_not_found, is_disk_full};
 use cellfs_base::state_file::{StateFileError, StateFormat};
 use cellfs_base::stop_record::StopRecord;
 use cellfs_base::{durable, format};
+use cellfs_commits::state_files::expected;
+use cellfs_commits::state_files::expected::NodeActivity;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_volume::state_files::expected::{self, NodeActivity};
 
 use self::formats::Promises;
 

@@ -14,6 +14,11 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::{BranchId, FileId, NodeId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::{Dot, Hlc, Stamp};
+use cellfs_commits::chain;
+use cellfs_commits::chain::{CommitContext, CommitRequest, CommitStorage, JournalCoverage};
+use cellfs_commits::derive;
+use cellfs_commits::journal::JournalEntry;
+use cellfs_commits::view::{HeadInfo, View};
 use cellfs_model::merge::diff::diff;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::cache::TrieCache;
@@ -23,12 +28,6 @@ use cellfs_model::record::state::RecordState;
 use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
 use cellfs_storage::git::repo::BareRepo;
-use cellfs_volume::history::chain::{
-    self, CommitContext, CommitRequest, CommitStorage, JournalCoverage,
-};
-use cellfs_volume::history::derive;
-use cellfs_volume::history::view::{HeadInfo, View};
-use cellfs_volume::journal::JournalEntry;
 use cellfs_volume::{AuthorIdentity, VolumeResult};
 use harness::{TestCluster, git, rounds, run};
 

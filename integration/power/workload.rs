@@ -13,17 +13,17 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::path::VolumePath;
 use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_commits::chain::CommitStorage;
+use cellfs_commits::view::HeadInfo;
 use cellfs_model::record::model::FileKind;
+use cellfs_removal::LocalHistoryPlan;
+use cellfs_removal::{HistoryRule, PurgeSelection};
 use cellfs_storage::git::incoming;
 use cellfs_volume::VolumeStart;
 use cellfs_volume::fs::{
     CallerCredentials, RawFolderName, RenameMode, SetAttr, SetXattrMode, VolumeFs,
 };
-use cellfs_volume::history::chain::CommitStorage;
-use cellfs_volume::history::view::HeadInfo;
 use cellfs_volume::inodes::inode::{InodeNumber, ROOT_INO};
-use cellfs_volume::removal::LocalHistoryPlan;
-use cellfs_volume::removal::{HistoryRule, PurgeSelection};
 use cellfs_volume::{AuthorIdentity, CommitListener, RequestedRefUpdate, Volume};
 
 /// The phases in order. Every phase runs in a new process that exits abruptly.

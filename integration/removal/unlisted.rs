@@ -6,11 +6,11 @@ use std::sync::Arc;
 use cellfs_base::clock::now_ms;
 use cellfs_base::path::VolumePath;
 use cellfs_model::record::removal::findings::UnlistedFate;
+use cellfs_removal::LocalHistoryPlan;
+use cellfs_removal::{PurgePlan, PurgeSelection};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use cellfs_volume::fs::{RawFolderName, RenameMode};
 use cellfs_volume::inodes::inode::ROOT_INO;
-use cellfs_volume::removal::LocalHistoryPlan;
-use cellfs_volume::removal::{PurgePlan, PurgeSelection};
 use harness::git;
 
 use crate::local_cell::{

@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
+use cellfs_commits::journal::JournalPatch;
+use cellfs_commits::view::View;
 use cellfs_model::merge::intent;
 use cellfs_model::merge::intent::{EntryTarget, IntentContext};
 use cellfs_model::merge::visible::{VisibleEntry, list};
@@ -17,8 +19,6 @@ use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use cellfs_volume::history::counters::BranchCounters;
-use cellfs_volume::history::view::View;
-use cellfs_volume::journal::JournalPatch;
 use testkit::SeededRng;
 
 /// Few names, to provoke collisions.

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::stamp::Dot;
+use cellfs_commits::view::HeadInfo;
 use cellfs_model::record::commit;
 use cellfs_model::record::commit::has_seen;
 use cellfs_network::replicator::HeadAnnouncement;
 use cellfs_storage::git::closure;
 use cellfs_storage::git::objects::ObjectStore;
-use cellfs_volume::history::view::HeadInfo;
 
 use super::author::{ACTION_KINDS, UserAction, text, tokens, tree};
 use super::node::SimMachine;
@@ -111,9 +111,8 @@ pub(super) fn agree(w: &SimWorld) -> Result<(), String> {
             first = Some(n);
             continue;
         };
-        let ids = |v: &cellfs_volume::history::view::View| -> Vec<Oid> {
-            v.heads.iter().map(|h| h.id).collect()
-        };
+        let ids =
+            |v: &cellfs_commits::view::View| -> Vec<Oid> { v.heads.iter().map(|h| h.id).collect() };
         let a = &f.view;
         let b = &run.view;
         let same = a.state == b.state && a.commit == b.commit && a.tree == b.tree;

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use cellfs_base::id::Oid;
+use cellfs_commits::chain::CommitStorage;
+use cellfs_commits::journal::JournalEntry;
 use cellfs_network::replicator::HeadAnnouncement;
 use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::incoming;
 use cellfs_storage::git::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 use cellfs_volume::VolumeResult;
-use cellfs_volume::history::chain::CommitStorage;
-use cellfs_volume::journal::JournalEntry;
 use testkit::SeededRng;
 
 /// Objects shared across the simulated disks, to save memory.

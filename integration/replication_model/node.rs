@@ -9,6 +9,12 @@ use std::sync::Arc;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::limit::INLINE_PACK_BYTES_MAX;
 use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_commits::chain;
+use cellfs_commits::chain::{
+    CommitContext, CommitRequest, CommitStorage, DurableCommit, JournalCoverage, PreparedCommit,
+};
+use cellfs_commits::journal::{HeadRecord, JournalEntry};
+use cellfs_commits::view::{HeadInfo, View};
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::model::FileKind;
 use cellfs_network::replicator::HeadAnnouncement;
@@ -22,14 +28,8 @@ use cellfs_storage::chunk::ChunkedFile;
 use cellfs_storage::git::incoming;
 use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 use cellfs_volume::committing::journal_trim::segment_preamble;
-use cellfs_volume::history::chain::{
-    self, CommitContext, CommitRequest, CommitStorage, DurableCommit, JournalCoverage,
-    PreparedCommit,
-};
 use cellfs_volume::history::counters::BranchCounters;
-use cellfs_volume::history::view::{HeadInfo, View};
 use cellfs_volume::inodes::inode::InodeContent;
-use cellfs_volume::journal::{HeadRecord, JournalEntry};
 use cellfs_volume::recovery::recover::{self, ReplayInput};
 use cellfs_volume::{AuthorIdentity, VolumeResult};
 use testkit::SeededRng;

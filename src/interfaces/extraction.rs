@@ -25,6 +25,7 @@ use cellfs_base::descriptors;
 use cellfs_base::id::VolumeName;
 use cellfs_base::io_error::if_present;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::state_files::expected;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::lock::StateLock;
 use cellfs_past::{HistoryTip, VolumeHistory};
@@ -35,7 +36,6 @@ use cellfs_services::volumes::content_disk::ContentDisk;
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::large::content_dir;
 use cellfs_volume::recovery::offline::OfflineVolume;
-use cellfs_volume::state_files::expected;
 use rustix::fs::FileType;
 use serde::Serialize;
 

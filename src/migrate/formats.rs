@@ -10,8 +10,8 @@ use cellfs_base::stamp::Dot;
 use cellfs_base::state_file::{StateFormat, decode_whole};
 use cellfs_base::state_origin::StateOrigin;
 use cellfs_base::{format, state_text, text_file};
+use cellfs_commits::state_files::{STATE_FILES, StoredFormat, list_paths};
 use cellfs_network::replicator::HeadAnnouncement;
-use cellfs_volume::state_files::{STATE_FILES, StoredFormat, list_paths};
 use serde::{Deserialize, Serialize};
 
 /// Returns the new content of a file, or `None` if the file does not have the earlier format.

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use cellfs_base::id::NodeId;
 use cellfs_base::state_origin::StateOrigin;
 use cellfs_base::state_text;
+use cellfs_commits::state_files::list_paths;
 use cellfs_network::replicator::HeadAnnouncement;
 use cellfs_services::retention::ledger::RetentionLedger;
-use cellfs_volume::state_files::list_paths;
 use tempfile::TempDir;
 
 use super::*;

@@ -1,6 +1,6 @@
 //! Looks for the damage and the losses that the state directory has suffered, and for a restore.
 //!
-//! The declarations of [`cellfs_volume::state_files`] say which files are checked, and what the node does about each.
+//! The declarations of [`cellfs_commits::state_files`] say which files are checked, and what the node does about each.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,18 +13,19 @@ use cellfs_base::jobs::{self, Jobs};
 use cellfs_base::state_origin::StateOrigin;
 use cellfs_base::stop_record::StopRecord;
 use cellfs_base::{durable, tasks};
+use cellfs_commits::state_files::expected;
+use cellfs_commits::state_files::expected::{LostFile, NodeActivity};
+use cellfs_commits::state_files::{
+    DamageAnswer, DeclaredFile, JOURNALS, LossAnswer, SHALLOW_COMMITS, STATE_FILES, VOTER_LOGS,
+    VOTER_SNAPSHOTS, list_paths,
+};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_interfaces::fuse::folders::FolderTable;
+use cellfs_removal::repair_shallow_file;
 use cellfs_services::members::standing::NodeStanding;
 use cellfs_services::ordering::{distrust_log, replace_lost_log};
 use cellfs_services::volumes::awaited::AwaitedMarks;
 use cellfs_services::volumes::syncthing;
-use cellfs_volume::removal::repair_shallow_file;
-use cellfs_volume::state_files::expected::{self, LostFile, NodeActivity};
-use cellfs_volume::state_files::{
-    DamageAnswer, DeclaredFile, JOURNALS, LossAnswer, SHALLOW_COMMITS, STATE_FILES, VOTER_LOGS,
-    VOTER_SNAPSHOTS, list_paths,
-};
 
 /// The time after which a new file is in the list of expected files.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(5);

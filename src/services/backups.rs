@@ -8,7 +8,6 @@
 //! it deletes. Tasks: one job.
 
 use std::collections::{BTreeMap, BTreeSet};
-
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -19,8 +18,8 @@ use cellfs_base::jobs::{self, Jobs};
 use cellfs_base::sync::lock;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::transfer::TransferService;
+use cellfs_removal::PurgeProgress;
 use cellfs_volume::Volume;
-use cellfs_volume::removal::PurgeProgress;
 use tokio::sync::Notify;
 
 use self::rules::RuleFinder;

@@ -26,8 +26,8 @@ use cellfs_base::{clock, thread_panics};
 use cellfs_control::failure::CommandResult;
 use cellfs_network::peers::{MemberState, PeerRefusal};
 use cellfs_network::transfer::TransferService;
+use cellfs_removal::FORMER_COPY_WARNING;
 use cellfs_volume::committing::capture::describe_busy_files;
-use cellfs_volume::removal::FORMER_COPY_WARNING;
 
 use self::reports::HealthReport;
 use crate::backups::BackupService;

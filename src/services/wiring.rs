@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, Weak};
 use cellfs_base::id::VolumeName;
 use cellfs_base::sync::lock;
 use cellfs_base::thresholds::Thresholds;
+use cellfs_commits::view::HeadInfo;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
 use cellfs_network::peers::{PeerEvent, PeerNetwork};
@@ -19,7 +20,6 @@ use cellfs_network::request::RequestTable;
 use cellfs_services_cell::service;
 use cellfs_services_cell::wiring::{CellServices, CellStateFiles};
 use cellfs_services_replicas::wiring::ReplicaServices;
-use cellfs_volume::history::view::HeadInfo;
 use cellfs_volume::{
     AuthorIdentity, CommitListener, HashedChunks, Volume, VolumeResult, VolumeStart,
 };

@@ -2,5 +2,3 @@
 
 pub(crate) mod publish;
 pub(crate) mod requests;
-
-pub(crate) use cellfs_pushes::{self as push, ref_files};

@@ -7,7 +7,3 @@ pub(crate) mod lease_scope;
 pub mod path_levels;
 pub mod paths;
 pub(crate) mod threshold;
-
-pub use cellfs_commits::{
-    UNDO_SUBJECT, ancestry, chain, deletion_guard, derive, store, view, warnings, writer,
-};

@@ -48,6 +48,8 @@ use cellfs_base::limit::FILE_BYTES_MAX;
 use cellfs_base::sync::{lock, read_lock, write_lock};
 use cellfs_base::sys;
 use cellfs_base::thresholds::Thresholds;
+use cellfs_commits::store::VolumeStore;
+use cellfs_commits::view::View;
 use cellfs_model::record::attributes::is_attributes_file;
 use cellfs_model::record::model::{FileKind, FileVersion, Record};
 use cellfs_storage::chunk::manifest::{
@@ -63,8 +65,6 @@ use lru::LruCache;
 use crate::VolumeResult;
 use crate::error::{ContentFetchError, VolumeError, malformed_manifest};
 use crate::history::paths::{manifest_heads, pair_directories};
-use crate::history::store::VolumeStore;
-use crate::history::view::View;
 use crate::inodes::blobs::{descriptor_cache, read_at};
 use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::overlay_file::OverlayFile;

@@ -45,18 +45,26 @@ use cellfs_base::disk_reserve::DiskReserve;
 use cellfs_base::durable;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::sync::lock;
-use cellfs_export as export;
+use cellfs_commits::chain::CommitStorage;
+use cellfs_commits::derive;
+use cellfs_commits::journal::{Journal, JournalEntry, JournalPatch};
+use cellfs_commits::store::VolumeStore;
+use cellfs_commits::view::{HeadInfo, View};
+use cellfs_commits::warnings::VolumeWarnings;
+use cellfs_commits::writer::CommitWriter;
+use cellfs_export::HistoryExport;
 use cellfs_model::lease::LeaseRefusal;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::change::RecordChange;
 use cellfs_programs::CommandGate;
+use cellfs_pushes::PushReceiver;
+use cellfs_pushes::ref_files::RefFiles;
+use cellfs_removal::HistoryRemover;
 use cellfs_storage::chunk::store::ChunkStore;
 use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::ObjectStore;
 use cellfs_storage::git::repo::BareRepo;
-
-use crate::journal::{Journal, JournalEntry, JournalPatch};
 
 pub mod committing;
 pub mod conversion;
@@ -76,16 +84,7 @@ pub mod upkeep;
 
 use committing::{holds, worker};
 use error::VolumeError;
-use export::HistoryExport;
-use git_clients::push::PushReceiver;
-use git_clients::ref_files::RefFiles;
-use history::chain::CommitStorage;
 use history::counters::BranchCounters;
-use history::derive;
-use history::store::VolumeStore;
-use history::view::{HeadInfo, View};
-use history::warnings::VolumeWarnings;
-use history::writer::CommitWriter;
 use inodes::inode::InodeNumber;
 use inodes::inode_table::{CacheInvalidation, InodeTable, LookupContext};
 use inodes::mounts::MountRegistry;
@@ -93,16 +92,11 @@ use inodes::shared_table::SharedInodeTable;
 use inodes::{blobs, size_holds};
 use large::{LargeFiles, content_dir};
 use recovery::{disk_full, startup};
-use removal::HistoryRemover;
 use removal::expire;
 use rules::{ignore, limits};
 
 pub use cellfs_base::ref_update::RequestedRefUpdate;
-pub use cellfs_commits::{AuthorIdentity, VolumeResult, error, journal, state_files};
-pub use cellfs_export::{CloneFilter, ServedCommits, merge_attribute_files};
-pub use cellfs_pushes::{
-    RefVerdict, TokenPaths, UpstreamRelation, UpstreamRewrite, check_object_sizes,
-};
+pub use cellfs_commits::{AuthorIdentity, VolumeResult, error};
 pub use committing::apply_changes::{ChangeMaker, ChangeRequest};
 pub use committing::level_wait::LevelWaiter;
 pub use inodes::mounts::{CacheInvalidator, CloseSource};

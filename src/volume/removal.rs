@@ -5,5 +5,3 @@ mod pruning;
 mod snapshot_contents;
 pub mod unfinished;
 pub mod versions;
-
-pub use cellfs_removal::*;

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use cellfs_base::thresholds::Thresholds;
+use cellfs_commits::view::View;
+use cellfs_export::HistoryExport;
+use cellfs_pushes::PushReceiver;
 use cellfs_storage::git::repack::has_many_unsearched_packs;
 
-use crate::export::HistoryExport;
-use crate::git_clients::push::PushReceiver;
-use crate::history::view::View;
 use crate::{PartHandles, VolumeResult};
 
 /// Has the count of commits at the last renewal.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cellfs_base::disk_reserve::FLOOR_BYTES;
-use cellfs_volume::state_files::{DamageAnswer, DeclaredFile, LossAnswer, expected};
+use cellfs_commits::state_files::{DamageAnswer, DeclaredFile, LossAnswer, expected};
 use harness::SOON;
 use harness::whole_cell::cell::{Cell, eventually, name_of};
 use harness::whole_cell::checks::{find_missing, settle};

@@ -8,6 +8,7 @@ use std::time::Duration;
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
+use cellfs_pushes::check_object_sizes;
 use cellfs_services::approval::{ApprovalService, WriteProposal};
 use cellfs_services::blocking::Blocking;
 use cellfs_services::levels::LevelService;
@@ -16,7 +17,6 @@ use cellfs_services::retention::purge::progress::wait_until_purged;
 use cellfs_services::tokens::TokenService;
 use cellfs_services::volumes::VolumeService;
 use cellfs_services::volumes::incoming_room::IncomingRoom;
-use cellfs_volume::check_object_sizes;
 use cellfs_volume::{Volume, VolumeResult};
 use futures::future::BoxFuture;
 

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
 use cellfs_control::failure::CommandResult;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::{self, VersionRef, VisibleEntry};
@@ -18,7 +19,6 @@ use cellfs_programs::stores::finder::{StoreFinder, StorePlace};
 use cellfs_storage::git::repo::StoredHistory;
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
-use cellfs_volume::history::view::View;
 
 use super::versions::entries_at;
 

@@ -3,6 +3,7 @@
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::merge::intent::{EntryTarget, IntentContext};
 use cellfs_model::merge::visible::VisibleEntry;
@@ -15,7 +16,6 @@ use cellfs_programs::saves::names::companion_originals;
 use cellfs_storage::chunk::manifest;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::history_tip;
-use cellfs_volume::history::view::View;
 use cellfs_volume::inodes::entry_class::EntryClass;
 use cellfs_volume::local::{LocalName, is_local_inode};
 use cellfs_volume::{ChangeRequest, Volume};

@@ -4,8 +4,8 @@ use std::sync::{Arc, Weak};
 
 use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::sync::lock;
+use cellfs_commits::deletion_guard::DeletionGuard;
 use cellfs_volume::Volume;
-use cellfs_volume::history::deletion_guard::DeletionGuard;
 
 use super::BackupService;
 use super::store::SavedVolume;

@@ -14,9 +14,9 @@ use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::{clock, io_error};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::ReadinessReporter;
+use cellfs_removal::FORMER_COPY_WARNING;
 use cellfs_services_replicas::receipt::ReceiptService;
 use cellfs_volume::Volume;
-use cellfs_volume::removal::FORMER_COPY_WARNING;
 
 use super::former_copies::describe_former_copies;
 use super::rules::{CellRule, RULES_FILE, RuleFinder, SavedRules};

@@ -16,12 +16,13 @@ use cellfs_base::io_error::if_present;
 use cellfs_base::retention_policy::RetentionPolicy;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::{calendar, durable, format};
+use cellfs_commits::state_files::expected;
+use cellfs_commits::state_files::expected::NodeActivity;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::record::removal::oid_list;
 use cellfs_volume::Volume;
 use cellfs_volume::large::content_dir;
 use cellfs_volume::recovery::backup_copy::{CopyTarget, copy_volume};
-use cellfs_volume::state_files::expected::{self, NodeActivity};
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
 

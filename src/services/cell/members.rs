@@ -32,7 +32,7 @@ use cellfs_base::{disk_space, named_cells};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::{MemberInfo, MemberState, NodeKey, PeerNetwork, PeersError};
 use cellfs_network::request::{PeerRequest, RequestError};
-use cellfs_volume::removal::PurgeAuthors;
+use cellfs_removal::PurgeAuthors;
 use futures::StreamExt;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::{CancellationToken, DropGuard};

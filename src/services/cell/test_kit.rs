@@ -8,10 +8,10 @@ use std::sync::Arc;
 use cellfs_base::config::ConfigLayer;
 use cellfs_base::id::VolumeName;
 use cellfs_base::limit::LARGE_FILE_THRESHOLD;
+use cellfs_commits::view::HeadInfo;
 use cellfs_network::peers::{CellMembership, PeerConfig, PeerNetwork};
 use cellfs_network::request::RequestTable;
 use cellfs_network::test_kit::loopback_config;
-use cellfs_volume::history::view::HeadInfo;
 use cellfs_volume::{AuthorIdentity, CommitListener, Volume, VolumeResult, VolumeStart};
 use tempfile::TempDir;
 

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::{disk_space, interrupt, jobs, memory_budget, sys};
+use cellfs_commits::state_files::expected;
 use cellfs_control::failure::CommandResult;
 use cellfs_volume::Volume;
 use cellfs_volume::fs::history_tip;
-use cellfs_volume::state_files::expected;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 

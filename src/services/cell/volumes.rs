@@ -540,7 +540,7 @@ impl VolumeService {
 
         // After a crash, a node without other members would report the volume as lost.
         if self.members.others().is_empty() {
-            cellfs_volume::state_files::expected::remove(&self.options.state)?;
+            cellfs_commits::state_files::expected::remove(&self.options.state)?;
         }
         // After a crash, half a volume must not be opened.
         durable::create_dirs_with_mode(&self.uploads_dir(), 0o700)?;

@@ -12,7 +12,7 @@ use cellfs_base::listing::EntryDescription;
 use cellfs_base::memory_budget::HOT_FILES;
 use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
-use cellfs_volume::history::view::{HeadInfo, View};
+use cellfs_commits::view::{HeadInfo, View};
 
 use super::operation::{PathContents, StoredContent};
 use super::sight::ClientSight;

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
+use cellfs_commits::view::View;
 use cellfs_volume::Volume;
 use cellfs_volume::fs::by_path::{PathChange, PathEdit};
 use cellfs_volume::history::path_levels::{EditedPath, list_changed_levels, list_edited_levels};
-use cellfs_volume::history::view::View;
 use tokio::time::Instant;
 
 use super::error::{FilesError, FilesResult};

@@ -8,7 +8,7 @@ use cellfs_control::command;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
 use cellfs_network::peers::{MemberRole, SignerStanding, TicketState};
-use cellfs_volume::removal::fingerprint_note;
+use cellfs_removal::fingerprint_note;
 use serde::{Deserialize, Serialize};
 
 use crate::blocking::Blocking;

@@ -10,6 +10,7 @@ use cellfs_base::id::{FileId, NodeId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Stamp;
+use cellfs_commits::view::View;
 use cellfs_control::failure::CommandResult;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
@@ -22,7 +23,6 @@ use cellfs_programs::stores::finder::StoreFinder;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
 use cellfs_volume::fs::history_tip;
 use cellfs_volume::history::paths::ViewPathResolver;
-use cellfs_volume::history::view::View;
 use cellfs_volume::{Volume, VolumeResult};
 use tokio::runtime::Handle;
 

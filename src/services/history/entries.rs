@@ -17,11 +17,12 @@ use cellfs_base::interrupt;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_export::CloneFilter;
 use cellfs_model::record::{commit, git_commit, git_tree};
 use cellfs_programs::saves::names::companion_originals;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::history_tip;
-use cellfs_volume::{CloneFilter, Volume, VolumeResult};
+use cellfs_volume::{Volume, VolumeResult};
 
 use self::bursts::split_into_bursts;
 use self::changes::{EntryTransitions, FileAppearance, compare_with_parents};

@@ -18,13 +18,13 @@ use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::path::VolumePath;
+use cellfs_commits::UNDO_SUBJECT;
+use cellfs_commits::view::View;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::record::model::FileKind;
 use cellfs_past::VolumeHistory;
 use cellfs_storage::git::objects::{MemoryStore, ObjectKind, ObjectStore};
 use cellfs_volume::fs::history_tip;
-use cellfs_volume::history::UNDO_SUBJECT;
-use cellfs_volume::history::view::View;
 use cellfs_volume::{ChangeRequest, Volume};
 
 use self::groups::{UndoGroup, block_broken_groups, find_groups};

@@ -4,8 +4,9 @@
 
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::CommandResult;
+use cellfs_export::CloneFilter;
 use cellfs_past::snapshot::{SnapshotEntry, VolumeSnapshot};
-use cellfs_volume::{CloneFilter, Volume};
+use cellfs_volume::Volume;
 
 /// One directory as clones saw it in the past, and as they see it now.
 #[derive(Clone)]

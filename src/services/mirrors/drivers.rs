@@ -6,8 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cellfs_export::merge_attribute_files;
 use cellfs_model::merge_drivers::MergeDriver;
-use cellfs_volume::merge_attribute_files;
 
 use crate::volumes::git_setup;
 

@@ -7,8 +7,9 @@
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
+use cellfs_pushes::{UpstreamRelation, UpstreamRewrite};
 use cellfs_storage::git::closure::peeled_commit;
-use cellfs_volume::{UpstreamRelation, UpstreamRewrite, Volume, VolumeResult};
+use cellfs_volume::{Volume, VolumeResult};
 use serde::{Deserialize, Serialize};
 
 use super::remote::{MirrorError, MirrorRemote};

@@ -12,7 +12,7 @@ use std::{fs, io};
 use cellfs_base::id::{Oid, VolumeName};
 use cellfs_base::state_text;
 use cellfs_network::peers::MemberState;
-use cellfs_volume::removal::MirrorPosition;
+use cellfs_removal::MirrorPosition;
 
 use super::commands::MirrorHold;
 use super::{ConfiguredMirror, MirrorReport, MirrorService};

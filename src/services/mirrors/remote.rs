@@ -15,7 +15,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::process_group::OwnedProcessGroup;
 use cellfs_base::tasks;
 use cellfs_base::{durable, ref_name};
-use cellfs_volume::UpstreamRewrite;
+use cellfs_pushes::UpstreamRewrite;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 

@@ -13,9 +13,10 @@ use cellfs_base::clock;
 use cellfs_base::id::Oid;
 use cellfs_base::ref_name::{BRANCHES, TAGS};
 use cellfs_control::failure::CommandError;
+use cellfs_pushes::UpstreamRelation;
+use cellfs_pushes::check_object_sizes;
 use cellfs_storage::git::objects::ObjectStore;
-use cellfs_volume::check_object_sizes;
-use cellfs_volume::{RequestedRefUpdate, UpstreamRelation, Volume, VolumeResult};
+use cellfs_volume::{RequestedRefUpdate, Volume, VolumeResult};
 
 use super::cut::CUT_CAUSE;
 use super::forced::ForcedPushGuard;

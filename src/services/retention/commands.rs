@@ -14,7 +14,7 @@ use cellfs_control::command;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::CommandTable;
 use cellfs_model::lifetime::KeepReason;
-use cellfs_volume::removal::HistoryRule;
+use cellfs_removal::HistoryRule;
 use cellfs_volume::{Volume, VolumeResult};
 use serde::{Deserialize, Serialize};
 

@@ -14,8 +14,8 @@ use cellfs_base::sync::lock;
 use cellfs_base::{clock, jobs};
 use cellfs_control::failure::CommandResult;
 use cellfs_model::lifetime::{VersionVector, contains};
+use cellfs_removal::{CutPlan, HistoryRule};
 use cellfs_storage::git::gc;
-use cellfs_volume::removal::{CutPlan, HistoryRule};
 use cellfs_volume::{Volume, VolumeResult};
 
 use super::clocks::{ClockWatch, TICK};

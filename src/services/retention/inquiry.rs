@@ -13,7 +13,7 @@ use cellfs_base::{clock, timeouts};
 use cellfs_control::failure::CommandResult;
 use cellfs_model::lifetime::VersionVector;
 use cellfs_network::request::{LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestKind};
-use cellfs_volume::removal::HistoryRule;
+use cellfs_removal::HistoryRule;
 use serde::{Deserialize, Serialize};
 
 use super::clocks::ClockWatch;

@@ -5,10 +5,10 @@
 
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::retention_policy::RetentionPolicy;
+use cellfs_commits::view::View;
 use cellfs_model::lifetime::{RetentionJudge, VersionVector};
 use cellfs_model::record::commit;
 use cellfs_volume::Volume;
-use cellfs_volume::history::view::View;
 
 use super::ledger::HeadIds;
 use super::majority;

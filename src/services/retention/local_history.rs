@@ -10,8 +10,8 @@ use cellfs_base::backoff::Backoff;
 use cellfs_base::clock;
 use cellfs_base::id::VolumeName;
 use cellfs_base::sync::lock;
+use cellfs_removal::HistoryRule;
 use cellfs_volume::Volume;
-use cellfs_volume::removal::HistoryRule;
 
 use super::clocks::TICK;
 use super::inquiry::{CutInquiry, LastReview};

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::{clock, durable, jobs};
+use cellfs_commits::view::View;
 use cellfs_model::record::commit;
 use cellfs_network::peers::{MemberInfo, MemberState, PeerEvent};
 use cellfs_network::replicator::GOSSIPED_HEADS_MAX;
 use cellfs_volume::Volume;
-use cellfs_volume::history::view::View;
 use tokio::sync::Notify;
 
 use super::ledger::{HeadIds, RetentionLedger, SaveUrgency};

@@ -13,7 +13,7 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::record::local_history::LocalHistory;
 use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_network::peers::PeerEvent;
-use cellfs_volume::removal::HistoryRule;
+use cellfs_removal::HistoryRule;
 use cellfs_volume::{Volume, VolumeResult};
 
 use super::inquiry::CutInquiry;

@@ -19,9 +19,9 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::{calendar, clock};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_past::HistoryError;
+use cellfs_removal::{PurgePlan, PurgeSelection};
 use cellfs_volume::Volume;
 use cellfs_volume::fs::history_tip;
-use cellfs_volume::removal::{PurgePlan, PurgeSelection};
 
 use self::erase::PurgeEraser;
 use self::progress::{LISTED_MAX, NAMED_MAX, PurgeTracker};
@@ -101,7 +101,7 @@ fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) -> CommandResult<()
         .hint("purge fewer files at a time")
     })?;
     let listed = plan.versions.iter().rev().take(LISTED_MAX).rev();
-    let describe = |version: &cellfs_volume::removal::PurgedVersion| PurgeVersionReport {
+    let describe = |version: &cellfs_removal::PurgedVersion| PurgeVersionReport {
         path: version.path.clone(),
         time: version.time_ms / 1000,
         blob: version.blob.to_string(),

@@ -9,11 +9,11 @@ use cellfs_base::clock;
 use cellfs_base::id::{FileId, NodeId, Oid, VolumeName};
 use cellfs_base::retention_policy::RetentionPolicy;
 use cellfs_base::stamp::Stamp;
+use cellfs_commits::view::View;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::evidence::ContentEvidence;
 use cellfs_model::lifetime::{CatalogChange, ContentFacts, KeepReason, RetentionJudge};
 use cellfs_storage::chunk::Sha256;
-use cellfs_volume::history::view::View;
 use cellfs_volume::removal::versions::{ContentHistory, DeletedFile, VersionIndex};
 use cellfs_volume::{Volume, VolumeResult};
 

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::FileId;
 use cellfs_base::metrics::{OperationLabel, OperationTimer};
 use cellfs_base::sync::lock;
+use cellfs_commits::view::View;
 use cellfs_model::record::model::Record;
 use cellfs_model::record::{RecordStore, trie};
 use cellfs_storage::git::objects::LayeredStore;
-use cellfs_volume::history::view::View;
 use cellfs_volume::{Volume, VolumeResult};
 
 /// A count that nobody has asked for in this time is dropped.

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, HashMap};
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::metrics::OperationTimer;
 use cellfs_base::stamp::Stamp;
+use cellfs_commits::view::View;
 use cellfs_model::record::ancestry::Ancestry;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::{RecordResult, RecordStore, commit, trie};
 use cellfs_past::VolumeHistory;
 use cellfs_volume::fs::history_tip;
-use cellfs_volume::history::view::View;
 use cellfs_volume::{Volume, VolumeResult};
 
 use super::cache::{FILE_STEP, visit_changes};

@@ -10,9 +10,9 @@ use std::{fs, io};
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::io_error::if_present;
 use cellfs_base::metrics::{OperationLabel, OperationTimer};
+use cellfs_commits::view::View;
 use cellfs_storage::chunk::store::ChunkStoreStats;
 use cellfs_storage::git::object_files::PackIndexFile;
-use cellfs_volume::history::view::View;
 use cellfs_volume::removal::versions::VersionIndex;
 use cellfs_volume::{Volume, VolumeResult};
 

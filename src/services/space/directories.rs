@@ -8,12 +8,12 @@ use std::sync::Arc;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::state::NameEntry;
 use cellfs_storage::chunk::manifest;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::history::paths::ViewPathResolver;
-use cellfs_volume::history::view::View;
 use cellfs_volume::{Volume, VolumeResult};
 
 use super::SpaceService;

@@ -3,15 +3,16 @@
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::interrupt;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::chain;
+use cellfs_commits::chain::{CommitContext, CommitRequest};
+use cellfs_commits::view::View;
+use cellfs_commits::writer::CommitWriter;
 use cellfs_model::merge::view::TOKEN_TRAILER;
 use cellfs_model::record::change::RecordChange;
 use cellfs_storage::git::gc::{self, GcSizes};
 use cellfs_storage::git::objects::MemoryStore;
 
 use super::worker::VolumeWorker;
-use crate::history::chain::{self, CommitContext, CommitRequest};
-use crate::history::view::View;
-use crate::history::writer::CommitWriter;
 use crate::{Volume, VolumeResult};
 
 /// Changes to commit, with the commit message and a result for the caller.

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::clock;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
 
 use super::apply_changes::ChangeMaker;
 use super::demand::{CommitDemand, DemandScope};
 use super::plan::CommitPurpose;
 use crate::error::VolumeError;
 use crate::history::threshold::ThresholdResolver;
-use crate::history::view::View;
 use crate::inodes::waiting::LONG_WAIT_MAX;
 use crate::{Volume, VolumeResult};
 

@@ -10,6 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cellfs_base::id::Oid;
+use cellfs_commits::chain::DurableCommit;
+use cellfs_commits::journal::JournalEntry;
+use cellfs_commits::view::{HeadInfo, View};
 use cellfs_programs::differ_in_control_directory;
 use cellfs_storage::git::objects::LayeredStore;
 
@@ -17,9 +20,6 @@ use super::commit::CommitBatch;
 use super::repairs::MeetingSides;
 use super::worker::VolumeWorker;
 use crate::error::VolumeError;
-use crate::history::chain::DurableCommit;
-use crate::history::view::{HeadInfo, View};
-use crate::journal::JournalEntry;
 use crate::{Volume, VolumeResult};
 
 const RETRY_AFTER: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 2 });

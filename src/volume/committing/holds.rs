@@ -29,15 +29,16 @@ use cellfs_model::record::model::FileKind;
 pub(super) use self::groups::restore_parents;
 pub(crate) use self::plan::HoldCause;
 
+use cellfs_commits::store::VolumeStore;
+use cellfs_commits::view::View;
+use cellfs_commits::writer::CommitWriter;
+
 use self::fallbacks::FallbackUpdate;
 use self::plan::plan_shown_view;
 use super::show::{NextView, ViewChange};
 use super::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::paths::path_in_state;
-use crate::history::store::VolumeStore;
-use crate::history::view::View;
-use crate::history::writer::CommitWriter;
 use crate::inodes::hold_table::{FileFallback, HoldTable, ShownView};
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;

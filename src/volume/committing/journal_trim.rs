@@ -2,13 +2,13 @@
 
 use cellfs_base::id::{BranchId, Oid};
 use cellfs_base::thresholds::Thresholds;
+use cellfs_commits::journal::{HeadRecord, JournalEntry, JournalPatch};
+use cellfs_commits::view::View;
 
 use super::worker::VolumeWorker;
 use crate::error::VolumeError;
-use crate::history::view::View;
 use crate::inodes::inode::VolumeInode;
 use crate::inodes::inode_table::null_oid;
-use crate::journal::{HeadRecord, JournalEntry, JournalPatch};
 use crate::{Volume, VolumeResult};
 
 /// A volume at rest begins a new segment at this fraction of the usual size, so that the next start is short.

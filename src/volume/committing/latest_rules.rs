@@ -8,9 +8,9 @@
 use std::sync::atomic::Ordering;
 
 use cellfs_base::format::MergeRules;
+use cellfs_commits::writer::CommitWriter;
 
 use super::worker::VolumeWorker;
-use crate::history::writer::CommitWriter;
 use crate::{Volume, VolumeResult};
 
 /// Makes the checkpoint now, and again if the first heads that arrive have earlier rules. The worker repeats a failed attempt.

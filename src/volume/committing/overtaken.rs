@@ -8,6 +8,8 @@ use std::collections::HashSet;
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
+use cellfs_commits::writer::CommitWriter;
 use cellfs_model::record::state::RecordState;
 use cellfs_programs::OvertakenGroup;
 use cellfs_programs::find_changed_in_use;
@@ -16,8 +18,6 @@ use cellfs_storage::git::objects::{LayeredStore, ObjectStore};
 use super::demand::DemandScope;
 use super::plan::CommitPurpose;
 use super::worker::VolumeWorker;
-use crate::history::view::View;
-use crate::history::writer::CommitWriter;
 use crate::inodes::inode::InodeNumber;
 use crate::{Volume, VolumeResult};
 

@@ -28,6 +28,7 @@ use cellfs_base::id::FileId;
 use cellfs_base::io_error::if_present;
 use cellfs_base::stamp::Dot;
 use cellfs_base::{clock, sys};
+use cellfs_commits::journal::{JournalEntry, JournalPatch};
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
 
 use super::commit::CommittedBlobs;
@@ -36,7 +37,6 @@ use crate::inodes::inode::{
 };
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::overlay_file::OverlayFile;
-use crate::journal::{JournalEntry, JournalPatch};
 use crate::large::content_dir::aside_dir;
 use crate::{Volume, VolumeResult};
 

@@ -23,6 +23,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use cellfs_base::descriptors;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_storage::chunk::ChunkedFile;
 
 use super::compare::ComparisonUrgency;
@@ -31,7 +32,6 @@ use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, null_oid};
 use crate::inodes::overlay_file::{CapturedState, OverlayFile};
 use crate::inodes::uncommitted::DirtyState;
-use crate::journal::JournalPatch;
 use crate::large::hashing::PassLimits;
 use crate::large::in_place::grows_in_place;
 use crate::{Volume, VolumeResult};

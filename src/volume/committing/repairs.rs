@@ -8,6 +8,10 @@ use std::sync::Arc;
 
 use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::ancestry::HeadAncestry;
+use cellfs_commits::derive;
+use cellfs_commits::view::{HeadInfo, View};
+use cellfs_commits::writer::CommitWriter;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::join::MergeHead;
 use cellfs_model::record::change::{self, PENDING_STAMP, RecordChange};
@@ -18,11 +22,7 @@ use cellfs_programs::{JoinedStates, RepairPlanner, differ_in_control_directory};
 use cellfs_storage::git::objects::{LayeredStore, MemoryStore, ObjectKind, ObjectStore};
 
 use super::worker::VolumeWorker;
-use crate::history::ancestry::HeadAncestry;
-use crate::history::derive;
 use crate::history::lease_scope::LeaseResolver;
-use crate::history::view::{HeadInfo, View};
-use crate::history::writer::CommitWriter;
 use crate::{ChangeRequest, Volume, VolumeResult};
 
 /// The two sides whose repositories meet in a view.

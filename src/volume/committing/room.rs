@@ -14,11 +14,11 @@ use cellfs_base::disk_reserve::{DiskBytes, FLOOR_BYTES, HELD_BYTES, RoomUse};
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::thresholds::Thresholds;
 use cellfs_base::{clock, disk_space};
+use cellfs_commits::writer::CommitWriter;
 use cellfs_storage::chunk::PACKED_BYTES_MAX;
 
 use super::plan::{CommitPlan, StayReason};
 use super::worker::VolumeWorker;
-use crate::history::writer::CommitWriter;
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::overlay_file::OverlayFile;

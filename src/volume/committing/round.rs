@@ -6,6 +6,8 @@ use std::collections::HashSet;
 use std::time::Instant;
 
 use cellfs_base::metrics::{OperationLabel, OperationTimer};
+use cellfs_commits::journal::ProposalTerms;
+use cellfs_commits::view::View;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::ObjectStore;
 
@@ -22,12 +24,10 @@ use super::room;
 use super::show::{CommitAnnouncement, NextView, ViewChange};
 use super::worker::VolumeWorker;
 use crate::VolumeResult;
-use crate::history::view::View;
 use crate::inodes::hold_table::ShownView;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::ordering::proposal::ProposingStorage;
-use crate::journal::ProposalTerms;
 use crate::large::hashing::PassLimits;
 use crate::receiving::reconcile::ChangeOrigin;
 

@@ -12,6 +12,10 @@ use std::sync::Arc;
 use cellfs_base::clock;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_commits::ancestry::RecordFinder;
+use cellfs_commits::chain;
+use cellfs_commits::chain::{CommitRequest, DurableCommit, PreparedCommit};
+use cellfs_commits::view::{HeadInfo, View};
 use cellfs_model::merge::intent::{IntentContext, TypedBlob};
 use cellfs_model::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
 use cellfs_model::merge::similarity;
@@ -29,12 +33,8 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::commit::{CommitBatch, WriteBase};
 use super::repairs::MeetingSides;
-use crate::history::ancestry::RecordFinder;
-use crate::history::chain;
-use crate::history::chain::{CommitRequest, DurableCommit, PreparedCommit};
 use crate::history::lease_scope::LeaseResolver;
 use crate::history::paths::ParentAndName;
-use crate::history::view::{HeadInfo, View};
 use crate::inodes::blobs::copy_range;
 use crate::{Volume, VolumeResult};
 

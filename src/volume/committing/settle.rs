@@ -9,12 +9,12 @@ use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
 
 use super::compare::ComparisonUrgency;
 use super::demand::{CommitDemand, DemandScope};
 use super::plan::{CommitBranch, CommitPurpose};
 use super::scope::PathScope;
-use crate::history::view::View;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
 use crate::{Volume, VolumeResult, WorkerRequest};

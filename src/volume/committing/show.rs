@@ -8,15 +8,15 @@ use std::collections::BTreeSet;
 use std::sync::MutexGuard;
 
 use cellfs_base::id::LeaseId;
+use cellfs_commits::chain::DurableCommit;
+use cellfs_commits::journal::ProposalTerms;
+use cellfs_commits::view::{HeadInfo, View};
 
 use super::worker::VolumeWorker;
 use crate::VolumeResult;
-use crate::history::chain::DurableCommit;
-use crate::history::view::{HeadInfo, View};
 use crate::inodes::hold_table::ShownView;
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::ordering::proposal::ViewPair;
-use crate::journal::ProposalTerms;
 use crate::receiving::reconcile::ChangeOrigin;
 
 const TOPIC: &str = "folder behind";

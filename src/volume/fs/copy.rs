@@ -1,13 +1,13 @@
 //! `copy_file_range` within a mount, without passing the data through the FUSE connection.
 
 use cellfs_base::id::Oid;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::record::model::FileKind;
 
 use super::{FsResult, VolumeFs};
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
-use crate::journal::JournalPatch;
 
 /// Bytes copied per step. The table lock is released between steps.
 const STEP_BYTES: u32 = 1 << 20;

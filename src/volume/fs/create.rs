@@ -7,6 +7,7 @@ use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::limit::SYMLINK_BYTES_MAX;
 use cellfs_base::name::EntryName;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::FileKind;
@@ -22,7 +23,6 @@ use crate::inodes::inode::{
     ChildEntry, InodeAttr, InodeContent, InodeNumber, PageCacheState, SubdirCount, VolumeInode,
 };
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, memory, null_oid};
-use crate::journal::JournalPatch;
 
 /// An entry to create.
 #[derive(Clone, Copy)]

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::clock;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::record::model::FileKind;
 
 use super::errno::busy;
@@ -17,7 +18,6 @@ use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
-use crate::journal::JournalPatch;
 use crate::large::container_check::AbsentChunks;
 use crate::large::in_place::in_place_bytes_min;
 use crate::large::read_pages::find_passed_section;

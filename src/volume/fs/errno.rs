@@ -2,10 +2,10 @@
 
 use cellfs_base::name::InvalidName;
 use cellfs_base::volume_limits::LimitRefusal;
+use cellfs_commits::journal::JournalError;
 use cellfs_model::lease::LeaseRefusal;
 
 use crate::error::VolumeError;
-use crate::journal::JournalError;
 
 /// Returns the errno for an error.
 #[must_use]

@@ -5,6 +5,7 @@
 use std::os::unix::fs::MetadataExt;
 
 use cellfs_base::clock;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::merge::visible::EntryRole;
 use cellfs_model::record::change::MetadataUpdate;
 use cellfs_programs::{INDEX_NAME, IndexBytes, IndexedCheckout, NEXT_INDEX_NAME, fits_in_memory};
@@ -16,7 +17,6 @@ use crate::error::VolumeError;
 use crate::inodes::index_form::{IndexForm, LocalIndex};
 use crate::inodes::inode::{ChildEntry, InodeAttr, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, null_oid};
-use crate::journal::JournalPatch;
 use crate::local::LeavingFile;
 use crate::local_index::SavedIndex;
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::VersionRef;
 use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
@@ -13,7 +14,6 @@ use cellfs_model::record::model::XattrName;
 use super::{FsResult, VolumeFs};
 use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
-use crate::journal::JournalPatch;
 
 /// A file id with content dots and location dots.
 pub(super) struct FileDots {

@@ -8,6 +8,7 @@ use std::time::Instant;
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::merge::visible::VisibleEntry;
 use cellfs_model::record::model::FileKind;
 use cellfs_programs::saves::SaveStart;
@@ -25,7 +26,6 @@ use crate::Volume;
 use crate::error::VolumeError;
 use crate::inodes::inode::{ChildEntry, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
-use crate::journal::JournalPatch;
 
 /// What the new name showed when the request arrived, before any wait for a commit.
 #[derive(Default)]

@@ -14,6 +14,7 @@ use cellfs_base::clock;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::merge::intent;
 use cellfs_model::merge::similarity::is_text;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
@@ -32,7 +33,6 @@ use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber, VolumeInode};
 use crate::inodes::inode_table::{InodeTable, null_oid};
 use crate::inodes::overlay_file::OverlayFile;
 use crate::inodes::vacated::{FormerFile, VacatedName};
-use crate::journal::JournalPatch;
 
 /// A removed file above this length is not merged, so continuing its identity gains nothing.
 const MERGEABLE_BYTES_MAX: u64 = 1 << 20;

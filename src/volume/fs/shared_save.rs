@@ -10,6 +10,7 @@
 //! Threads: any number of FUSE workers.
 
 use cellfs_base::clock;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::record::change::RecordChange;
 use cellfs_programs::saves::names::is_unfinished_name;
 use rustix::fs::RenameFlags;
@@ -23,7 +24,6 @@ use super::{FolderName, FsResult, RenameMode, VolumeFs, acl, stale_entry};
 use crate::error::VolumeError;
 use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable, null_oid};
-use crate::journal::JournalPatch;
 use crate::local::{AdoptedInode, LeavingFile, LocalName, LocalParent, LocalStat};
 
 /// The file is copied again if a write has changed it meanwhile.

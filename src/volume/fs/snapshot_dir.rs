@@ -19,6 +19,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::name::{EntryName, SNAPSHOT_DIR_NAME};
 use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
+use cellfs_commits::view::View;
 use cellfs_model::record::model::{FileKind, XattrName};
 use cellfs_past::snapshot::{SnapshotEntry, VolumeSnapshot};
 use cellfs_past::{HistoryError, HistoryTip, VolumeHistory};
@@ -30,7 +31,6 @@ use super::past_access::{PastAccess, PastGuard};
 use super::{CallerCredentials, FsResult, InodeStat, OpenMode, acl, attr_at, xattr};
 use crate::Volume;
 use crate::error::VolumeError;
-use crate::history::view::View;
 use crate::inodes::inode::{InodeAttr, InodeContent, InodeNumber, ROOT_INO};
 use crate::removal::expire::ContentHold;
 
@@ -67,7 +67,7 @@ pub fn history_tip(view: &View) -> HistoryTip {
         state: view.state,
         commit: view.commit,
         stage: view.stage.clone(),
-        export_check: crate::export::rules_explain,
+        export_check: cellfs_export::rules_explain,
     }
 }
 

@@ -5,6 +5,7 @@
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::{clock, process_facts};
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::record::change::PENDING_DOT;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::tenure::Tenure;
@@ -15,7 +16,6 @@ use super::save::{SaveJudge, candidate_of, is_plain};
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::name_tenures::{InterruptedTenure, NameTenure};
-use crate::journal::JournalPatch;
 
 /// A file that comes to a name.
 #[derive(Clone, Copy, Debug)]

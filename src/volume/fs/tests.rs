@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::format::MergeRules;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
+use cellfs_commits::view::HeadInfo;
+use cellfs_commits::writer::CommitWriter;
 use cellfs_model::record::model::FileKind;
 use cellfs_network::replicator::exchange;
 use cellfs_network::replicator::exchange::HaveSet;
@@ -19,8 +21,6 @@ use super::{
     CallerCredentials, FsResult, OpenAccess, OpenMode, RawFolderName, RenameMode, SetAttr, VolumeFs,
 };
 use crate::VolumeStart;
-use crate::history::view::HeadInfo;
-use crate::history::writer::CommitWriter;
 use crate::inodes::inode::{InodeNumber, ROOT_INO};
 use crate::large::NEVER;
 use crate::{AuthorIdentity, CommitListener, Volume};

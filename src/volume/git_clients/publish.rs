@@ -9,14 +9,14 @@
 use std::time::{Duration, Instant};
 
 use cellfs_base::id::Oid;
+use cellfs_commits::view::View;
+use cellfs_commits::writer::CommitWriter;
+use cellfs_export::LeakVerdict;
 use cellfs_storage::git::objects::ObjectStore;
 
 use crate::VolumeResult;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
-use crate::export::LeakVerdict;
-use crate::history::view::View;
-use crate::history::writer::CommitWriter;
 
 /// Minimum interval between checkpoint commits created for git clients. A local commit ends the
 /// interval, because a fetch must have the writes of its own node.

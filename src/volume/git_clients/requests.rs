@@ -10,21 +10,19 @@ use cellfs_base::id::{FileId, Oid};
 use cellfs_base::metrics::{OperationLabel, OperationTimer};
 use cellfs_base::ref_update::{FetchReport, PushAdvertisement};
 use cellfs_base::stamp::Dot;
+use cellfs_commits::view::View;
+use cellfs_commits::writer::CommitWriter;
+use cellfs_export::read_pointer;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::FileKind;
 use cellfs_pushes::ReceiverSession;
+use cellfs_pushes::{RefVerdict, UpstreamRelation, UpstreamRewrite};
 use cellfs_storage::chunk::Sha256;
 
 use super::publish::PublishOutcome;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
-use crate::export::read_pointer;
-use crate::history::view::View;
-use crate::history::writer::CommitWriter;
-use crate::{
-    ChangeRequest, RefVerdict, RequestedRefUpdate, UpstreamRelation, UpstreamRewrite, Volume,
-    VolumeResult,
-};
+use crate::{ChangeRequest, RequestedRefUpdate, Volume, VolumeResult};
 
 /// The only version of a file, whose blob is a git-lfs pointer.
 #[derive(Clone, Copy)]

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use bstr::ByteSlice;
 use cellfs_base::id::Oid;
+use cellfs_commits::view::View;
 use cellfs_model::merge_drivers::BYTES_MAX;
 use cellfs_model::merge_drivers::attributes::{FILE_NAME, GitAttributesFile};
 use cellfs_model::record::git_tree;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
-use super::view::View;
 use crate::VolumeResult;
 
 /// What is known of one tree.

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use cellfs_base::id::{FileId, NodeId, Oid};
 use cellfs_base::path::VolumePath;
 use cellfs_base::ref_name;
+use cellfs_commits::view::View;
 use cellfs_model::merge::diff;
 use cellfs_model::merge::visible::{self, EntryRole, VisibleEntry};
 use cellfs_model::record::commit::{self, has_seen, join_seen};
@@ -16,7 +17,6 @@ use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{LayeredStore, ObjectStore};
 
 use super::paths::ViewPathResolver;
-use super::view::View;
 use crate::{Volume, VolumeError, VolumeResult};
 
 /// A comparison stops after this many directories, or this many paths in moved directories.

@@ -3,8 +3,7 @@
 use cellfs_base::id::{BranchId, FileId};
 use cellfs_base::stamp::Dot;
 use cellfs_base::stamp::{Hlc, Stamp};
-
-use super::view::HeadInfo;
+use cellfs_commits::view::HeadInfo;
 
 /// Counters of the branch written by the current run of a node.
 ///

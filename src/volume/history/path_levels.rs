@@ -11,6 +11,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::limit::PATH_BYTES_MAX;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
+use cellfs_commits::view::View;
 use cellfs_model::merge_drivers::attributes::{self, GitAttributesFile};
 use cellfs_model::record::git_tree::TreeEntry;
 use cellfs_model::record::ref_markers::PUSHED;
@@ -20,7 +21,6 @@ use cellfs_storage::git::objects::{LayeredStore, ObjectStore};
 
 use super::attribute_files::AttributeFileFinder;
 use super::paths::ViewPathResolver;
-use super::view::View;
 use crate::{RequestedRefUpdate, Volume, VolumeResult};
 
 const ATTRIBUTE: &str = "level";

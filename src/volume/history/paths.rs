@@ -9,6 +9,8 @@ use cellfs_base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR, CopyNumber};
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::store::VolumeStore;
+use cellfs_commits::view::View;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge_drivers::attributes;
 use cellfs_model::record::change::RecordChange;
@@ -17,10 +19,8 @@ use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordResult, RecordStore};
 
 use super::attribute_files::AttributeFileFinder;
-use super::store::VolumeStore;
-use super::view::View;
-pub(crate) use super::view::manifest_heads;
 use crate::{Volume, VolumeResult};
+pub(crate) use cellfs_commits::view::manifest_heads;
 
 /// Files nested deeper than this limit are treated as having no path.
 const DEPTH_MAX: usize = 4096;

@@ -14,13 +14,13 @@ use cellfs_base::limit::FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::size;
+use cellfs_commits::view::View;
 use cellfs_model::merge_drivers::attributes;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::change::RecordChange;
 
 use super::attribute_files::AttributeFileFinder;
 use super::paths::{names_from_root, new_place, place_in_state};
-use super::view::View;
 use crate::VolumeResult;
 
 /// git reads no rule file above this size.

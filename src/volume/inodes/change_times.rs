@@ -9,14 +9,14 @@ use std::collections::BTreeSet;
 
 use cellfs_base::clock;
 use cellfs_base::stamp::Stamp;
+use cellfs_commits::store::VolumeStore;
+use cellfs_commits::view::View;
 use cellfs_model::merge::visible::VisibleEntry;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::model::Record;
 
 use super::inode_table::{InodeTable, LookupContext};
 use crate::VolumeResult;
-use crate::history::store::VolumeStore;
-use crate::history::view::View;
 
 /// A change that the folders show this soon after its arrival counts from the arrival.
 const PROMPT_MS: u64 = 1_000;

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
+use cellfs_commits::view::View;
 use cellfs_model::record::model::{FileVersion, LwwRegister, Record, TypedBlob};
 use cellfs_programs::FileGroup;
 use serde::{Deserialize, Serialize};
 
 use super::inode_table::InodeTable;
-use crate::history::view::View;
 
 /// The records that replace those of a view. A file without a record is not shown.
 pub(crate) type HeldRecords = BTreeMap<FileId, Option<Record>>;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
 use cellfs_model::record::model::{FileKind, oid_bytes};
 use serde::{Deserialize, Serialize};
 
 use super::index_form::IndexForm;
 use super::overlay_file::OverlayFile;
-use crate::journal::JournalPatch;
 
 pub use cellfs_base::id::InodeNumber;
 

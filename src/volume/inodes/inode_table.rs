@@ -13,6 +13,7 @@ use std::time::Instant;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
+use cellfs_commits::view::View;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry, default_mode};
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::model::FileKind;
@@ -31,7 +32,6 @@ use super::uncommitted::{PendingName, UncommittedWrites};
 use super::vacated::{RecentNames, VacatedName, VacatedPath};
 use crate::error::VolumeError;
 use crate::history::counters::BranchCounters;
-use crate::history::view::View;
 use crate::inodes::waiting::WaitingFiles;
 
 /// The stores that lookups read, in addition to the inode table.
@@ -124,7 +124,7 @@ pub struct InodeTable {
     pub counters: BranchCounters,
     pub(crate) earlier_commits: super::own_commits::EarlierCommits,
     /// The last head record in the journal.
-    pub last_committed: Option<crate::journal::HeadRecord>,
+    pub last_committed: Option<cellfs_commits::journal::HeadRecord>,
     /// The state that the root's attributes were read from.
     pub root_attr_state: Option<cellfs_model::record::state::RecordState>,
     /// Names recently vacated by an unlink or a rename.

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use cellfs_base::id::{FileId, LeaseId};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
 use cellfs_model::lease::{LeaseRefusal, OrderedDirectory};
 use cellfs_model::record::model::FileKind;
 
 use crate::error::VolumeError;
-use crate::history::view::View;
 use crate::inodes::inode::{InodeNumber, ROOT_INO, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 

@@ -5,10 +5,11 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use cellfs_commits::journal::Journal;
+use cellfs_commits::store::ViewSource;
+use cellfs_commits::view::View;
+
 use super::inode_table::InodeTable;
-use crate::history::store::ViewSource;
-use crate::history::view::View;
-use crate::journal::Journal;
 
 /// See the module documentation.
 #[derive(Debug)]

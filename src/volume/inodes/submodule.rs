@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use cellfs_base::id::FileId;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::merge::git_import::PATH_BIT;
 use cellfs_model::merge::visible::{VersionRef, VisibleEntry, default_mode};
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
@@ -17,7 +18,6 @@ use cellfs_model::record::{RecordStore, conflict};
 use super::inode::{InodeNumber, VolumeInode};
 use super::inode_table::{InodeTable, null_oid};
 use crate::VolumeResult;
-use crate::journal::JournalPatch;
 
 /// Maps a link's id to its directory's id, and back.
 fn partner(id: FileId) -> FileId {

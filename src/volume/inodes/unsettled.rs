@@ -11,6 +11,7 @@ use std::sync::Arc;
 use cellfs_base::id::Oid;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::{HeadInfo, View};
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::EntryRole;
 use cellfs_programs::UnsettledFiles;
@@ -18,7 +19,6 @@ use cellfs_programs::UnsettledFiles;
 use super::inode::InodeNumber;
 use super::inode_table::InodeTable;
 use crate::error::VolumeError;
-use crate::history::view::{HeadInfo, View};
 use crate::{Volume, VolumeResult};
 
 /// The view that the folders show, and the next one.

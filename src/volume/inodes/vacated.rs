@@ -11,6 +11,7 @@ use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
+use cellfs_commits::view::HeadInfo;
 use cellfs_model::merge::intent;
 use cellfs_model::merge::visible::{VersionRef, VisibleEntry};
 use cellfs_model::record::change::{PENDING_DOT, RecordChange};
@@ -20,7 +21,6 @@ use cellfs_programs::saves::{SaveCandidate, SaveStart};
 use lru::LruCache;
 
 use super::inode::{InodeAttr, InodeNumber};
-use crate::history::view::HeadInfo;
 
 /// How long a vacated name waits for the rest of a save.
 const REMEMBERED_FOR: Duration = Duration::from_secs(10);

@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use cellfs_base::id::FileId;
 use cellfs_base::io_error::if_present;
 use cellfs_base::{clock, disk_space, durable};
+use cellfs_commits::journal::entry::{JournalEntry, JournalPatch, bound_overlays};
 use cellfs_storage::chunk::store::ChunkStore;
 
 use super::retained::RetainedFileLog;
-use crate::journal::entry::{JournalEntry, JournalPatch, bound_overlays};
 use crate::{VolumeError, VolumeResult};
 
 /// The name of the link, in a state directory and in a volume's directory.

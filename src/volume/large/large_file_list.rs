@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::sync::lock;
+use cellfs_commits::view::View;
 use cellfs_storage::git::objects::ObjectStore;
 use smallvec::SmallVec;
 
 use super::LargeFiles;
 use crate::VolumeResult;
 use crate::history::paths::manifest_heads;
-use crate::history::view::View;
 
 /// See the module documentation.
 #[derive(Debug, Default)]

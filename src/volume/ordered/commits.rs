@@ -8,6 +8,9 @@ use std::sync::Arc;
 use cellfs_base::clock;
 use cellfs_base::id::Oid;
 use cellfs_base::stamp::Stamp;
+use cellfs_commits::chain;
+use cellfs_commits::chain::{CommitContext, JournalCoverage, PreparedCommit};
+use cellfs_commits::view::View;
 use cellfs_model::lease::LeaseRefusal;
 use cellfs_storage::git::objects::{LayeredStore, MemoryStore};
 
@@ -17,9 +20,7 @@ use crate::committing::holds::HoldCause;
 use crate::committing::show::{NextView, ViewChange};
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
-use crate::history::chain::{self, CommitContext, JournalCoverage, PreparedCommit};
 use crate::history::lease_scope;
-use crate::history::view::View;
 use crate::inodes::ordering::proposal::{ProposingStorage, ViewPair};
 
 impl VolumeWorker<'_> {

@@ -8,6 +8,8 @@ use std::sync::MutexGuard;
 
 use cellfs_base::id::LeaseId;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::store::VolumeStore;
+use cellfs_commits::writer::CommitWriter;
 use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::merge::intent::IntentContext;
 
@@ -15,8 +17,6 @@ use crate::VolumeResult;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
 use crate::history::lease_scope::LeaseResolver;
-use crate::history::store::VolumeStore;
-use crate::history::writer::CommitWriter;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 

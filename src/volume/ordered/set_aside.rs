@@ -14,6 +14,7 @@ use cellfs_base::id::LeaseId;
 use cellfs_base::io_error::if_present;
 use cellfs_base::path::VolumePath;
 use cellfs_base::{calendar, clock, durable};
+use cellfs_commits::journal::JournalEntry;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::model::FileKind;
 use cellfs_programs::related_names;
@@ -28,7 +29,6 @@ use crate::history::changes::ViewComparison;
 use crate::inodes::inode::VolumeInode;
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::ordering::proposal::PendingProposal;
-use crate::journal::JournalEntry;
 use crate::{Volume, VolumeResult};
 
 const DIRECTORY: &str = "set-aside";

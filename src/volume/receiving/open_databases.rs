@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cellfs_base::name::EntryName;
+use cellfs_commits::view::View;
 use cellfs_model::merge::diff::ChangedName;
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::model::FileKind;
@@ -22,7 +23,6 @@ use cellfs_programs::{
 
 use super::next_version::{FollowMode, may_take_version, take_version};
 use crate::error::VolumeError;
-use crate::history::view::View;
 use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cellfs_base::name::EntryName;
+use cellfs_commits::view::View;
 use cellfs_model::merge::diff::{self, ChangedName};
 use cellfs_model::merge::visible::{self, EntryRole, VisibleEntry};
 use cellfs_storage::git::objects::LayeredStore;
 
 use super::growth::GrowthOutcome;
-use crate::history::view::View;
 use crate::inodes::inode::{ChildEntry, InodeNumber, ROOT_INO};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;

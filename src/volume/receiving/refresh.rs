@@ -5,11 +5,11 @@
 //! Threads: the volume's, under the table's lock.
 
 use cellfs_base::id::FileId;
+use cellfs_commits::view::View;
 use cellfs_model::merge::visible::VisibleEntry;
 
 use super::next_version::{FollowMode, may_take_version, take_version};
 use crate::history::paths::{names_from_root, place_in_state};
-use crate::history::view::View;
 use crate::inodes::inode::{InodeNumber, ROOT_INO};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::{Volume, VolumeResult};

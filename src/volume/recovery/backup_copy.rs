@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use cellfs_base::durable;
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::if_present;
+use cellfs_commits::state_files::{DeclaredFile, STATE_FILES};
+use cellfs_commits::writer::CommitWriter;
 use cellfs_storage::git::prune;
 use walkdir::WalkDir;
 
-use crate::history::writer::CommitWriter;
-use crate::state_files::{DeclaredFile, STATE_FILES};
 use crate::{Volume, VolumeResult};
 
 /// In a copy, names each file with git objects. A pack that is lost together with its index leaves no other trace.

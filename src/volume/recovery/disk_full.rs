@@ -14,6 +14,10 @@ use std::sync::{Arc, Weak};
 use cellfs_base::disk_reserve::{CommitBacklog, DiskBytes, DiskReserve};
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
+use cellfs_commits::chain::{CommitContext, CommitStorage};
+use cellfs_commits::derive;
+use cellfs_commits::journal::{JournalEntry, JournalError};
+use cellfs_commits::view::View;
 use cellfs_storage::chunk::ChunkedFile;
 use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::{GitObject, ObjectStore};
@@ -24,11 +28,7 @@ use super::recover::{self, PreviousRunState};
 use crate::committing::room;
 use crate::committing::show::{CommitAnnouncement, NextView, ViewChange};
 use crate::committing::worker::VolumeWorker;
-use crate::history::chain::{CommitContext, CommitStorage};
-use crate::history::derive;
-use crate::history::view::View;
 use crate::inodes::inode::InodeContent;
-use crate::journal::{JournalEntry, JournalError};
 use crate::{Volume, VolumeResult};
 
 /// Commit storage that keeps the objects in memory and drops the journal entries.

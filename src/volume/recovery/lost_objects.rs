@@ -9,6 +9,11 @@ use std::path::Path;
 
 use cellfs_base::id::Oid;
 use cellfs_base::stamp::Dot;
+use cellfs_commits::chain;
+use cellfs_commits::chain::CommitContext;
+use cellfs_commits::derive;
+use cellfs_commits::journal::{Journal, JournalEntry};
+use cellfs_commits::view::HeadInfo;
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::removal::HistoryRemovals;
 use cellfs_model::record::{RecordStore, git_commit};
@@ -20,10 +25,6 @@ use cellfs_storage::git::objects::{GitObject, ObjectError, ObjectStore};
 use cellfs_storage::git::repo::BareRepo;
 
 use super::recover::{ReplayInput, known_heads, read_head_refs};
-use crate::history::chain::{self, CommitContext};
-use crate::history::derive;
-use crate::history::view::HeadInfo;
-use crate::journal::{Journal, JournalEntry};
 use crate::{Volume, VolumeResult};
 
 /// A commit that the journal names as one of the last heads.
@@ -205,9 +206,10 @@ pub fn complete_closed_volume(
 
 #[cfg(test)]
 mod tests {
+    use cellfs_commits::journal::HeadRecord;
+
     use super::*;
     use crate::history::counters::BranchCounters;
-    use crate::journal::HeadRecord;
 
     /// Reads `s` as a start, `o` as objects, `aN` as an admission and `cN` as a commit of the head `N`.
     fn parse_entry(word: &str) -> JournalEntry {

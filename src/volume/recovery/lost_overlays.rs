@@ -5,10 +5,10 @@
 use std::collections::HashMap;
 
 use cellfs_base::damage_notes::DamageNotes;
+use cellfs_commits::journal::entry::{JournalEntry, JournalPatch};
 
 use super::packed_overlays::read_list;
 use super::recover::{PreviousRunState, uncommitted_files};
-use crate::journal::entry::{JournalEntry, JournalPatch};
 use crate::{Volume, VolumeResult};
 
 /// Leaves a note for each file whose latest content was in a missing overlay file.

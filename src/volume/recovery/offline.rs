@@ -16,6 +16,11 @@ use std::sync::Arc;
 use cellfs_base::clock;
 use cellfs_base::id::{BranchId, FileId, NodeId, Oid};
 use cellfs_base::thresholds::Thresholds;
+use cellfs_commits::chain::CommitContext;
+use cellfs_commits::derive;
+use cellfs_commits::journal::ProposalRecord;
+use cellfs_commits::journal::{Journal, JournalEntry, JournalPatch, RecoveredJournal};
+use cellfs_commits::view::{HeadInfo, View};
 use cellfs_model::record::cache::TrieCache;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::removal::HistoryRemovals;
@@ -27,16 +32,11 @@ use cellfs_storage::git::repo::BareRepo;
 use super::disk_full::MemoryCommitStorage;
 use super::recover::{self, ReplayInput};
 use crate::committing::commit::StoreContentFn;
-use crate::history::chain::CommitContext;
 use crate::history::counters::BranchCounters;
-use crate::history::derive;
 use crate::history::paths::place_in_state;
-use crate::history::view::{HeadInfo, View};
 use crate::inodes::blobs::read_at;
 use crate::inodes::inode::InodeContent;
 use crate::inodes::inode_table::null_oid;
-use crate::journal::ProposalRecord;
-use crate::journal::{Journal, JournalEntry, JournalPatch, RecoveredJournal};
 use crate::large::put_manifest;
 use crate::{AuthorIdentity, VolumeResult};
 
@@ -241,7 +241,7 @@ impl OfflineVolume {
         let Ok(removals) = HistoryRemovals::read(&*self.view.stage, [self.view.state.refs]) else {
             return;
         };
-        self.withheld_blobs = crate::removal::read_withheld_blobs(dir, &removals);
+        self.withheld_blobs = cellfs_removal::read_withheld_blobs(dir, &removals);
         self.repo.declare_removed(removals.objects);
     }
 
@@ -250,7 +250,7 @@ impl OfflineVolume {
     pub fn is_purged(&self, kind: FileKind, blob: Oid) -> bool {
         let purged = &self.repo.declared_removed().blobs;
         !purged.is_empty()
-            && crate::removal::git_blob(&*self.repo, kind, blob).is_ok_and(|id| {
+            && cellfs_removal::git_blob(&*self.repo, kind, blob).is_ok_and(|id| {
                 let is_rewritten = || self.repo.has(&id).unwrap_or(false);
                 self.withheld_blobs.contains(&id) || purged.contains(&id) && !is_rewritten()
             })
@@ -444,10 +444,10 @@ fn detach_lost_content(
 #[cfg(test)]
 mod tests {
     use cellfs_base::stamp::Stamp;
+    use cellfs_commits::journal::HeadRecord;
 
     use super::*;
     use crate::inodes::inode_table::null_oid;
-    use crate::journal::HeadRecord;
 
     #[test]
     fn only_an_uncommitted_patch_needs_its_overlay_file() {

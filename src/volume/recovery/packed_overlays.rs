@@ -15,6 +15,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::thresholds::Thresholds;
 use cellfs_base::{disk_space, durable, format};
+use cellfs_commits::journal::entry::bound_overlays;
 use cellfs_storage::chunk::{PACKED_BYTES_MAX, cut, manifest};
 use cellfs_storage::git::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore, id_of};
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use super::recover::{PreviousRunState, uncommitted_files};
 use crate::inodes::inode::InodeContent;
 use crate::inodes::overlay_file::OverlayFile;
-use crate::journal::entry::bound_overlays;
 use crate::large::object_kind;
 use crate::{Volume, VolumeResult};
 

@@ -25,6 +25,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::io_error::if_present;
 use cellfs_base::name::EntryName;
+use cellfs_commits::journal::{JournalEntry, JournalError, RecoveredJournal};
 use cellfs_model::record::model::{FileKind, oid_bytes};
 use cellfs_programs::HandedDatabase;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
@@ -42,7 +43,6 @@ use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::ordering::proposal::PendingProposal;
 use crate::inodes::overlay_file::{OverlayFile, OverlayTimes};
 use crate::inodes::own_commits::EarlierCommits;
-use crate::journal::{JournalEntry, JournalError, RecoveredJournal};
 use crate::{Volume, VolumeResult, WorkerRequest};
 
 /// Name of the restart file in the volume's directory.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use cellfs_base::clock;
 use cellfs_base::damage_notes::DamageNotes;
+use cellfs_commits::journal::RecoveredJournal;
 
 use super::disk_full;
 use super::lost_objects::require_latest_heads;
@@ -15,7 +16,6 @@ use super::recover::{
     PreviousRunState, finish, read_head_refs, restore_objects, uncommitted_files,
 };
 use crate::error::VolumeError;
-use crate::journal::RecoveredJournal;
 use crate::large::container_check;
 use crate::large::content_dir::move_aside;
 use crate::{Volume, VolumeResult};

@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use cellfs_base::durable;
 use cellfs_base::id::FileId;
 use cellfs_base::path::{VolumePath, quote_for_shell};
+use cellfs_commits::journal::JournalPatch;
+use cellfs_commits::journal::entry::{bound_overlays, patches_of};
 
 use super::recover::{PreviousRunState, uncommitted_files};
 use crate::history::paths::path_in_state;
 use crate::inodes::overlay_file::{CapturedState, OverlayFile};
-use crate::journal::JournalPatch;
-use crate::journal::entry::{bound_overlays, patches_of};
 use crate::large::content_dir::{aside_dir, move_aside};
 use crate::large::whole_read::read_after_restart;
 use crate::{Volume, VolumeResult};

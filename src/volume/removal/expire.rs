@@ -14,12 +14,12 @@ use std::sync::{Arc, Mutex, Weak};
 use cellfs_base::clock;
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
+use cellfs_commits::view::View;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::{ChunkId, ChunkRef, Sha256};
 
 use super::versions::visit_large_contents;
 use crate::error::VolumeError;
-use crate::history::view::View;
 use crate::large::LargeFiles;
 use crate::large::evict::{EvictionCandidate, KnownFilesFn};
 use crate::{Volume, VolumeResult};

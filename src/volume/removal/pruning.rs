@@ -8,6 +8,8 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use cellfs_base::id::Oid;
+use cellfs_commits::view::View;
+use cellfs_commits::writer::CommitWriter;
 use cellfs_model::lifetime::VersionVector;
 use cellfs_model::record::model::FileKind;
 use cellfs_model::record::removal::HistoryRemovals;
@@ -24,8 +26,6 @@ use crate::committing::plan::CommitPurpose;
 use crate::committing::room;
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
-use crate::history::view::View;
-use crate::history::writer::CommitWriter;
 use crate::inodes::inode::InodeContent;
 use crate::inodes::inode_table::InodeTable;
 use crate::large::evict::KnownFilesFn;

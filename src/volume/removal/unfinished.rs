@@ -10,6 +10,7 @@ use std::time::Instant;
 use cellfs_base::clock;
 use cellfs_base::path::VolumePath;
 use cellfs_base::sha256::Sha256Hasher;
+use cellfs_commits::journal::JournalPatch;
 use cellfs_model::record::change::RecordChange;
 use cellfs_removal::{RemovalWriter, UnfinishedFile, WrittenContent, is_within};
 
@@ -18,7 +19,6 @@ use crate::error::VolumeError;
 use crate::inodes::inode::{ChildEntry, InodeContent, InodeNumber};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;
-use crate::journal::JournalPatch;
 use crate::{Volume, VolumeResult};
 
 const BLOCK_BYTES: usize = 1 << 20;

@@ -37,12 +37,13 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 pub use self::deleted_refs::RefDeletion;
+use cellfs_commits::view::View;
+use cellfs_export::reachable::ReachableObjects;
+use cellfs_export::read_pointer;
+
 use super::snapshot_contents::SnapshotContents;
 use crate::error::VolumeError;
-use crate::export::reachable::ReachableObjects;
-use crate::export::read_pointer;
 use crate::history::paths::{own_copy_number, path_in_state};
-use crate::history::view::View;
 use crate::{Volume, VolumeResult};
 
 /// Cache size for trie nodes during an update.

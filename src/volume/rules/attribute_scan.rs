@@ -8,6 +8,7 @@ use std::collections::HashMap;
 
 use cellfs_base::id::Oid;
 use cellfs_base::text_file;
+use cellfs_commits::view::View;
 use cellfs_model::merge_drivers::attributes::FILE_NAME;
 use cellfs_model::record::git_tree::{self, TreeEntry};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
@@ -17,7 +18,6 @@ use super::ignore::text::{check_cellfsignore, check_gitignore};
 use super::ignore::{LOCAL_RULES_FILE, linked_name};
 use super::media::{MEDIA_THRESHOLD_BYTES, has_media_extension, has_media_rule};
 use super::tree_summaries::TreeSummaries;
-use crate::history::view::View;
 use crate::{Volume, VolumeResult};
 
 const CLONE_RULES_FILE: &str = ".gitignore";

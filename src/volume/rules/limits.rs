@@ -12,13 +12,13 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use cellfs_base::sync::lock;
 use cellfs_base::volume_limits::{LimitRefusal, VolumeLimits};
+use cellfs_commits::chain::PreparedCommit;
+use cellfs_commits::store::VolumeStore;
+use cellfs_commits::view::View;
+use cellfs_commits::writer::CommitWriter;
 use cellfs_storage::git::objects::MemoryStore;
 
 use self::usage::{CountedView, QuotaMeter};
-use crate::history::chain::PreparedCommit;
-use crate::history::store::VolumeStore;
-use crate::history::view::View;
-use crate::history::writer::CommitWriter;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::shared_table::SharedInodeTable;
 use crate::{PartHandles, VolumeError, VolumeResult, WorkerQueue};

@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 
 use cellfs_base::id::Oid;
+use cellfs_commits::view::View;
 use cellfs_model::record::git_tree::{self, TreeEntry};
 
 use crate::VolumeResult;
-use crate::history::view::View;
 
 /// The cache may hold this many outdated trees, plus one for each directory of the volume.
 const SPARE_TREES: usize = 16_384;

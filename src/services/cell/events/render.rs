@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
+use cellfs_export::CloneFilter;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::history::changes::{PathDifference, ViewComparison};
-use cellfs_volume::history::view::View;
-use cellfs_volume::{CloneFilter, Volume, VolumeResult};
+use cellfs_volume::{Volume, VolumeResult};
 use serde::Serialize;
 
 use super::EventService;

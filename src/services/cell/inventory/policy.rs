@@ -8,7 +8,7 @@ use cellfs_base::id::VolumeName;
 use cellfs_base::retention_policy::RetentionPolicy;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_network::peers::MemberInfo;
-use cellfs_volume::removal::HistoryRule;
+use cellfs_removal::HistoryRule;
 use cellfs_volume::removal::versions::VersionIndex;
 use serde::{Deserialize, Serialize};
 

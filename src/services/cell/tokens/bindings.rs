@@ -10,11 +10,11 @@ use cellfs_base::encoding::encode_after;
 use cellfs_base::format;
 use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
+use cellfs_commits::view::View;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::link_target;
 use cellfs_volume::Volume;
-use cellfs_volume::history::view::View;
 use serde::{Deserialize, Serialize};
 
 use super::TokenService;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
-use cellfs_volume::{TokenPaths, Volume};
+use cellfs_pushes::TokenPaths;
+use cellfs_volume::Volume;
 
 use super::named::list_tokens;
 use super::{TokenService, now_s};

@@ -11,11 +11,12 @@ use cellfs_base::id::{NodeId, Oid, VolumeName};
 use cellfs_base::stamp::Dot;
 use cellfs_base::timeouts;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_export::ServedCommits;
 use cellfs_network::peers::limit_silence;
 use cellfs_network::request::{
     LIST_BYTES_MAX, NAME_BYTES_MAX, PeerRequest, RequestError, RequestKind, RequestTable,
 };
-use cellfs_volume::{ServedCommits, Volume};
+use cellfs_volume::Volume;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
@@ -174,7 +175,6 @@ impl VolumeService {
 mod tests {
     use cellfs_base::id::BranchId;
     use cellfs_network::request::{assert_answer_bytes, assert_request_bytes};
-
     use cellfs_network::test_kit::TestMember;
 
     use super::*;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
 use cellfs_model::merge::diff;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::model::{FileKind, TypedBlob, XattrName};
 use cellfs_storage::git::objects::LayeredStore;
-use cellfs_volume::history::view::View;
 use cellfs_volume::{Volume, VolumeResult};
 
 use super::reports::{FileChangeKind, FileChangeReport};

@@ -6,12 +6,12 @@ use std::collections::VecDeque;
 
 use cellfs_base::id::{NodeId, Oid};
 use cellfs_base::stamp::Stamp;
+use cellfs_commits::UNDO_SUBJECT;
 use cellfs_model::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
 use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
 use cellfs_model::record::commit::{self, RecordCommit};
 use cellfs_model::record::git_commit::{self, GitCommit};
 use cellfs_programs::git::REPAIR_MESSAGE;
-use cellfs_volume::history::UNDO_SUBJECT;
 use cellfs_volume::{Volume, VolumeResult};
 
 use super::bursts::PAUSE_MS;

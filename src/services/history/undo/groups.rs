@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, HashMap};
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::model::TypedBlob;
 use cellfs_programs::groups::{FileGroup, GroupFinder};
 use cellfs_programs::sqlite::database_name;
 use cellfs_programs::stores::finder::{StoreFinder, StorePlace};
 use cellfs_programs::stores::formats::{MemberPart, StoreFormat};
-use cellfs_volume::history::view::View;
 use cellfs_volume::{Volume, VolumeResult};
 
 use super::plan::FileReversal;

@@ -8,9 +8,9 @@ use std::collections::{HashMap, HashSet};
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
 use cellfs_model::merge::visible;
 use cellfs_model::record::model::FileKind;
-use cellfs_volume::history::view::View;
 use cellfs_volume::{Volume, VolumeResult, adds_exception};
 
 use super::plan::{FileReversal, GIT_IGNORE_FILE};

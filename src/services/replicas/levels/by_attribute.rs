@@ -8,6 +8,7 @@ use std::sync::Arc;
 use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
+use cellfs_commits::view::View;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_storage::chunk::Sha256;
 use cellfs_storage::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
@@ -15,7 +16,6 @@ use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use cellfs_volume::history::path_levels::{
     WriteWithLevel, WrittenContent, level_at, list_pushed_levels,
 };
-use cellfs_volume::history::view::View;
 use cellfs_volume::{RequestedRefUpdate, Volume, VolumeResult};
 use futures::future::join_all;
 use tokio::time::{Duration, Instant};

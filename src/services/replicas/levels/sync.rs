@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use cellfs_base::consistency::ConsistencyLevel;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::table::ProgressSender;
 use cellfs_past::HistoryError;
 use cellfs_volume::Volume;
 use cellfs_volume::committing::mapped_stores::report_lost_stores;
 use cellfs_volume::fs::history_tip;
-use cellfs_volume::history::view::View;
 use tokio::time::Instant;
 
 use super::LevelService;

@@ -11,13 +11,13 @@ use cellfs_base::id::{NodeId, VolumeName};
 use cellfs_base::jobs;
 use cellfs_base::sync::lock;
 use cellfs_base::tasks;
+use cellfs_commits::view::{HeadInfo, View};
 use cellfs_network::peers;
 use cellfs_network::peers::{PeerNetwork, STATE_VALUE_BYTES_MAX, verify};
 use cellfs_network::replicator::HeadAnnouncement;
 use cellfs_network::replicator::machine::{
     MembershipOracle, ReplicationEffect, ReplicationEvent, ReplicationMachine, VolumeFrontier,
 };
-use cellfs_volume::history::view::{HeadInfo, View};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use cellfs_base::id::NodeId;
+use cellfs_commits::view::View;
 use cellfs_model::record::commit;
 use cellfs_network::replicator::{GOSSIPED_HEADS_MAX, HeadAnnouncement};
-use cellfs_volume::history::view::View;
 
 use super::{GOSSIP_KEY, ReplicationService, decode_gossiped_heads};
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::is_disk_full;
+use cellfs_commits::chain::CommitStorage;
 use cellfs_network::replicator::exchange::{HaveSet, VerifiedHeads, oid_to_bytes};
 use cellfs_network::replicator::stream::spool::{self, FetchSpool, SpooledFetch};
 use cellfs_network::replicator::stream::{ReceivedObjects, ResumePoint, StreamHeader};
@@ -19,7 +20,6 @@ use cellfs_storage::git::incoming::{IncomingError, QuarantinedPack, QuarantinedS
 use cellfs_storage::git::objects::{ObjectError, ObjectStore};
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
-use cellfs_volume::history::chain::CommitStorage;
 use tokio::runtime::Handle;
 use tokio_util::io::SyncIoBridge;
 

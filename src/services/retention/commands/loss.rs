@@ -10,9 +10,9 @@ use cellfs_base::clock;
 use cellfs_control::failure::CommandResult;
 use cellfs_model::lifetime::KeepReason;
 use cellfs_model::record::removal::KeptSnapshot;
+use cellfs_removal::HistoryRule;
 use cellfs_storage::chunk::manifest;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
-use cellfs_volume::removal::HistoryRule;
 use cellfs_volume::{Volume, VolumeResult};
 
 use crate::inventory::policy::PolicySetting;

@@ -13,9 +13,9 @@ use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_model::record::refs::RefValue;
 use cellfs_model::record::removal::PurgeOrder;
 use cellfs_network::transfer::TransferService;
+use cellfs_removal::PurgeProgress;
 use cellfs_storage::chunk::Sha256;
 use cellfs_storage::git::objects::{ObjectKind, id_of};
-use cellfs_volume::removal::PurgeProgress;
 use cellfs_volume::removal::expire::ExpiryOrder;
 use cellfs_volume::{Volume, VolumeResult};
 

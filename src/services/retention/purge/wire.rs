@@ -5,7 +5,7 @@ use std::time::Duration;
 use cellfs_base::id::VolumeName;
 use cellfs_base::timeouts;
 use cellfs_network::request::{NAME_BYTES_MAX, PeerRequest, RequestKind};
-use cellfs_volume::removal::PurgeProgress;
+use cellfs_removal::PurgeProgress;
 use serde::{Deserialize, Serialize};
 
 /// A node's progress with one purge.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
+use cellfs_commits::view::View;
 use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::merge::forms::differ_only_in_form;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
@@ -24,7 +25,6 @@ use super::groups::groups_in;
 use super::plan::{NewPurges, OrderedFiles};
 use super::{ContentOutlook, FolderHolds, is_complete};
 use crate::VolumeResult;
-use crate::history::view::View;
 use crate::inodes::hold_table::{EarlierVersion, FileFallback, HeldRecords, HoldTable, ShownView};
 
 /// A file remembers its last complete version, the version after that, and the latest ones.

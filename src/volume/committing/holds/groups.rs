@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
+use cellfs_commits::view::View;
 use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_model::record::model::{FileKind, FileMetadata, NO_BLOB, Record};
@@ -18,7 +19,6 @@ use super::plan::{HoldCause, NewPurges, OrderedFiles, intent_context, substitute
 use super::{FolderHolds, is_complete};
 use crate::VolumeResult;
 use crate::history::paths::{manifest_heads, new_place};
-use crate::history::view::View;
 use crate::inodes::hold_table::{GroupHold, GroupStep, HeldRecords, HoldTable, ShownView};
 
 /// A step is given up once this node has changed more files since.

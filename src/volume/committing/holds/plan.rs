@@ -9,6 +9,8 @@ use std::sync::Arc;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::stamp::Stamp;
 use cellfs_base::sync::lock;
+use cellfs_commits::ancestry::HeadAncestry;
+use cellfs_commits::view::View;
 use cellfs_model::lease::OrderedDirectory;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::record::change::{self, RecordChange};
@@ -23,9 +25,7 @@ use cellfs_storage::git::objects::{LayeredStore, MemoryStore};
 use super::groups::{self, GroupPlanner};
 use super::{FolderHolds, fallbacks};
 use crate::VolumeResult;
-use crate::history::ancestry::HeadAncestry;
 use crate::history::lease_scope::LeaseResolver;
-use crate::history::view::View;
 use crate::inodes::hold_table::{HeldRecords, HoldTable, ShownView};
 
 /// Why the view or the holds change.

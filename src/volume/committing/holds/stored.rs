@@ -15,6 +15,7 @@ use cellfs_base::io_error::if_present;
 use cellfs_base::stamp::Stamp;
 use cellfs_base::state_file::StateFormat;
 use cellfs_base::sync::lock;
+use cellfs_commits::view::View;
 use cellfs_model::record::ancestry::Ancestry;
 use cellfs_model::record::model::{FileKind, Record, oid_bytes};
 use cellfs_programs::FileGroup;
@@ -22,7 +23,6 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::{HoldCause, NewPurges, substitute, try_plan, without_holds};
 use super::{ContentOutlook, FolderHolds, fallbacks, is_offered};
-use crate::history::view::View;
 use crate::inodes::change_times::list_new_stamps;
 use crate::inodes::hold_table::{FileFallback, GroupHold, HeldRecords, HoldTable, ShownView};
 use crate::{VolumeResult, VolumeStart};

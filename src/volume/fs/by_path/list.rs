@@ -12,11 +12,11 @@ use cellfs_base::interrupt;
 use cellfs_base::listing::{ListingPage, ListingQuery, PageEntry};
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_export::CloneFilter;
 use cellfs_past::snapshot::SnapshotDirId;
 
 use super::read::PathReader;
 use super::{PathResult, is_reserved};
-use crate::CloneFilter;
 use crate::error::VolumeError;
 
 /// The fewest names per scan of a directory, so that hidden names cause few scans.

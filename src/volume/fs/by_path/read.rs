@@ -3,6 +3,8 @@
 use cellfs_base::access::LinkTarget;
 use cellfs_base::listing::EntryDescription;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
+use cellfs_export::CloneFilter;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::link_target;
 use cellfs_model::record::model::XattrName;
@@ -13,9 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::change::{PathChange, USER_XATTRS};
 use super::{PathRefusal, PathResult, is_reserved};
+use crate::Volume;
 use crate::fs::history_tip;
-use crate::history::view::View;
-use crate::{CloneFilter, Volume};
 
 /// Which files a reader sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -6,6 +6,7 @@ use cellfs_base::clock;
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
+use cellfs_commits::view::View;
 use cellfs_model::merge::intent::{self, EntryTarget, IntentContext, TypedBlob};
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::change::{MOUNT_OWNER, MetadataUpdate, RecordChange};
@@ -15,7 +16,6 @@ use cellfs_model::record::tenure::Tenure;
 use cellfs_programs::saves::{SaveCandidate, SaveStart};
 
 use crate::history::lease_scope::LeaseResolver;
-use crate::history::view::View;
 use crate::inodes::vacated::{FormerFile, VacatedPath};
 use crate::{Volume, VolumeResult};
 

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use cellfs_base::id::NodeId;
 use cellfs_base::precondition::RequestConditions;
+use cellfs_commits::view::HeadInfo;
 use cellfs_past::VolumeHistory;
 use tempfile::TempDir;
 
 use super::*;
 use crate::VolumeStart;
 use crate::fs::{CallerCredentials, VolumeFs};
-use crate::history::view::HeadInfo;
 use crate::inodes::inode::ROOT_INO;
 use crate::ordered::CommitMode;
 use crate::{AuthorIdentity, CommitListener, Volume};

@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_removal::PurgeSelection;
 
 use super::identity::assert_files;
 use super::large::soon;
 use super::*;
-use crate::removal::PurgeSelection;
 
 const TEMPORARY: &str = "tmp.Xa81LmnOpq";
 

@@ -4,14 +4,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use cellfs_base::clock;
 use cellfs_base::id::FileId;
+use cellfs_commits::chain;
+use cellfs_commits::chain::{CommitContext, CommitRequest, CommitStorage, JournalCoverage};
+use cellfs_commits::journal::{JournalEntry, JournalError};
 use cellfs_model::record::change::{MetadataUpdate, RecordChange};
 use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore, id_of};
 
 use super::*;
 use crate::VolumeResult;
-use crate::history::chain::{self, CommitContext, CommitRequest, CommitStorage, JournalCoverage};
-use crate::journal::{JournalEntry, JournalError};
 
 /// Guard that makes commits fail if a pack file is needed.
 pub(super) struct BrokenPackDir(Arc<Volume>);

@@ -6,6 +6,7 @@ use std::num::NonZeroU64;
 use cellfs_base::id::LeaseId;
 use cellfs_base::path::VolumePath;
 use cellfs_model::lease::OrderedDirectory;
+use cellfs_removal::PurgeSelection;
 use tempfile::TempDir;
 use testkit::{SeededRng, noise, read_seed};
 
@@ -15,7 +16,6 @@ use crate::committing::worker::VolumeWorker;
 use crate::error::{ContentFetchError, VolumeError};
 use crate::large::ContentFetcher;
 use crate::large::evict::KnownFilesFn;
-use crate::removal::PurgeSelection;
 
 const THRESHOLD: u64 = 1000;
 

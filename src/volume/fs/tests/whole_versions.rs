@@ -3,15 +3,15 @@
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 
+use cellfs_commits::journal::{Journal, JournalEntry};
+use cellfs_commits::writer::CommitWriter;
 use cellfs_storage::chunk::cut;
 use testkit::noise;
 
 use super::containers::try_passthrough;
 use super::large::put_bytes;
 use super::*;
-use crate::history::writer::CommitWriter;
 use crate::inodes::overlay_file::OverlayFile;
-use crate::journal::{Journal, JournalEntry};
 use crate::large::hashing::PassLimits;
 
 const LEN: usize = 1_500_000;

@@ -6,18 +6,18 @@ use std::collections::BTreeSet;
 
 use cellfs_base::id::{LeaseId, Oid};
 use cellfs_base::stamp::Stamp;
+use cellfs_commits::chain::{CommitContext, CommitStorage, DurableCommit};
+use cellfs_commits::derive;
+use cellfs_commits::journal::{JournalEntry, ProposalRecord, ProposalTerms};
+use cellfs_commits::store::VolumeStore;
+use cellfs_commits::view::{HeadInfo, View};
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::batch::ObjectBatch;
 use cellfs_storage::git::objects::GitObject;
 
 use crate::VolumeResult;
-use crate::history::chain::{CommitContext, CommitStorage, DurableCommit};
-use crate::history::derive;
-use crate::history::store::VolumeStore;
-use crate::history::view::{HeadInfo, View};
 use crate::inodes::hold_table::{HoldTable, ShownView};
 use crate::inodes::inode_table::InodeTable;
-use crate::journal::{JournalEntry, ProposalRecord, ProposalTerms};
 
 /// One commit of a proposal.
 #[derive(Clone, Debug)]

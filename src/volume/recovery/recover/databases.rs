@@ -7,6 +7,9 @@ use std::collections::HashSet;
 
 use cellfs_base::id::FileId;
 use cellfs_base::stamp::Dot;
+use cellfs_commits::ancestry::HeadAncestry;
+use cellfs_commits::chain::CommitContext;
+use cellfs_commits::view::View;
 use cellfs_model::merge::intent;
 use cellfs_model::merge::visible::{self, VisibleEntry};
 use cellfs_model::record::draft::DotResolver;
@@ -16,10 +19,7 @@ use cellfs_programs::{database_name, is_shared_memory};
 
 use crate::VolumeResult;
 use crate::committing::commit::{CommitBatch, WriteBase};
-use crate::history::ancestry::HeadAncestry;
-use crate::history::chain::CommitContext;
 use crate::history::paths::{ParentAndName, new_place};
-use crate::history::view::View;
 
 /// Adds a version with unchanged content for each database of which the batch writes only a log.
 pub(super) fn repeat_databases(

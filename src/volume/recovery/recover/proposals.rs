@@ -1,13 +1,14 @@
 //! Recovers the changes of ordered directories as a proposal. The voters decide on the proposal later.
 
+use cellfs_commits::chain::CommitContext;
+use cellfs_commits::journal::{ProposalRecord, ProposalTerms};
+use cellfs_commits::view::View;
+
 use super::JournalTail;
 use crate::VolumeResult;
 use crate::committing::commit::{self, StoreContentFn};
-use crate::history::chain::CommitContext;
 use crate::history::counters::BranchCounters;
-use crate::history::view::View;
 use crate::inodes::ordering::proposal::{PendingProposal, ProposingStorage};
-use crate::journal::{ProposalRecord, ProposalTerms};
 
 impl JournalTail {
     /// Takes out the changes in ordered directories.

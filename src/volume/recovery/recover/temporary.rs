@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
+use cellfs_commits::journal::entry::patches_of;
+use cellfs_commits::journal::{JournalEntry, JournalPatch};
 use cellfs_model::record::change::{MetadataUpdate, PENDING_DOT, RecordChange};
 use cellfs_model::record::model::FileKind;
 use cellfs_programs::saves::names::{is_generated_name, is_temporary_name, temporary_originals};
@@ -18,8 +20,6 @@ use super::{JournalTail, PreviousRunState, RecoveredFile, ReplayInput};
 use crate::committing::commit::WriteBase;
 use crate::error::VolumeError;
 use crate::inodes::inode::InodeAttr;
-use crate::journal::entry::patches_of;
-use crate::journal::{JournalEntry, JournalPatch};
 use crate::local::{LocalName, LocalParent, LocalTree};
 use crate::{Volume, VolumeResult};
 

@@ -16,15 +16,15 @@ use std::sync::Arc;
 use cellfs_base::id::FileId;
 use cellfs_base::mount_table;
 use cellfs_base::name::EntryName;
+use cellfs_commits::chain::CommitContext;
+use cellfs_commits::view::View;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible;
 use cellfs_model::record::change::RecordChange;
 use cellfs_programs::{JOURNAL_MAGIC, main_database_of, split_journal};
 
 use crate::committing::commit::CommitBatch;
-use crate::history::chain::CommitContext;
 use crate::history::paths::new_place;
-use crate::history::view::View;
 use crate::inodes::blobs::read_at;
 use crate::inodes::inode::InodeContent;
 use crate::{VolumeResult, local};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cellfs_base::id::{BranchId, FileId};
 use cellfs_base::stamp::{Dot, Stamp};
+use cellfs_commits::view::View;
 use cellfs_model::lifetime::VersionLifetime;
 use cellfs_model::record::model::RawOid;
 use cellfs_storage::chunk::Sha256;
@@ -13,7 +14,6 @@ use cellfs_storage::git::objects::ObjectStore;
 use serde::{Deserialize, Serialize};
 
 use super::{ContentHistory, DeletedFile, VersionIndex};
-use crate::history::view::View;
 use crate::{Volume, VolumeResult};
 
 const FILE: &str = "versions";

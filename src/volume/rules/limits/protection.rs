@@ -4,6 +4,7 @@
 
 use cellfs_base::clock;
 use cellfs_base::volume_limits::LimitRefusal;
+use cellfs_commits::store::VolumeStore;
 use cellfs_model::record::RecordStore;
 use cellfs_model::record::model::{FileKind, FileVersion, Record};
 use cellfs_model::record::state::RecordState;
@@ -11,7 +12,6 @@ use cellfs_model::record::state::RecordState;
 use super::LimitEnforcer;
 use super::usage::describe_content;
 use crate::VolumeResult;
-use crate::history::store::VolumeStore;
 use crate::inodes::inode::VolumeInode;
 use crate::inodes::inode_table::InodeTable;
 

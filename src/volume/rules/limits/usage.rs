@@ -7,6 +7,8 @@ use std::collections::HashMap;
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 use cellfs_base::volume_limits::LimitRefusal;
+use cellfs_commits::store::VolumeStore;
+use cellfs_commits::view::View;
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_model::record::{RecordResult, RecordStore, trie};
 use cellfs_storage::chunk::pointer::POINTER_BYTES;
@@ -15,8 +17,6 @@ use cellfs_storage::git::objects::{LayeredStore, ObjectKind, ObjectStore};
 
 use super::LimitEnforcer;
 use crate::VolumeResult;
-use crate::history::store::VolumeStore;
-use crate::history::view::View;
 use crate::inodes::inode::InodeNumber;
 
 const CREDITS_MAX: usize = 1024;
