@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 
-use cellfs_services::replication::reports::PeerState;
+use cellfs_replication::reports::PeerState;
 use harness::{RunningNode, SOON, TestCluster, free_port, git, wait_until};
 use testkit::noise;
 

@@ -11,7 +11,7 @@ use cellfs_network::peers::{
     CellMembership, NodeKey, PeerConfig, PeerNetwork, PeerRequestHandler, RecvStream, SendStream,
 };
 use cellfs_network::replicator::HeadAnnouncement;
-use cellfs_services::replication::reports::PeerState;
+use cellfs_replication::reports::PeerState;
 use futures::future::BoxFuture;
 use harness::{SOON, TestCluster, wait_converged, wait_until};
 use tokio::io::AsyncReadExt;

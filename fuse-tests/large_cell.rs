@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use cellfs_services::retention::reports::{PurgeReport, PurgeState};
+use cellfs_retention::reports::{PurgeReport, PurgeState};
 use harness::copies::{copy_on_node, wait_for_same, where_file};
 use harness::observers::{fetch_route, url_token_header};
 use harness::{RunningNode, SOON, TestCluster, wait_until};

@@ -5,8 +5,8 @@ mod old_versions;
 use std::fs;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 
-use cellfs_services::copies::reports::{LayoutEntry, LayoutReport, SlotReport};
-use cellfs_services::objects::commands::ObjectPage;
+use cellfs_cell::objects::commands::ObjectPage;
+use cellfs_content::reports::{LayoutEntry, LayoutReport, SlotReport};
 use harness::copies::{LONG, keepers, wait_for_same, where_file};
 use harness::{RunningNode, TestCluster, wait_until};
 use rustix::fs::{XattrFlags, setxattr};

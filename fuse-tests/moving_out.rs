@@ -8,7 +8,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use cellfs_base::known_folders::KnownFolders;
 use cellfs_base::mount_table;
-use cellfs_services::adoption::originals::UNMOUNTED_NOTE;
+use cellfs_plain::adoption::originals::UNMOUNTED_NOTE;
 use harness::shell::sh;
 use harness::tree::assert_same;
 use harness::{RunningNode, SOON, TestCluster, cellfs, program, run, wait_until};

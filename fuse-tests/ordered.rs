@@ -13,7 +13,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use cellfs_services::replication::reports::PeerState;
+use cellfs_replication::reports::PeerState;
 use harness::{RunningNode, SOON, run, tool, wait_until};
 use rustix::fs::FlockOperation;
 

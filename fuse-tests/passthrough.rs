@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use cellfs_services::health::reports::NodeStatus;
+use cellfs_health::reports::NodeStatus;
 use harness::{RunningNode, SOON, TestCluster, git, tool, wait_converged, wait_until};
 
 use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};

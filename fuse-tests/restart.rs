@@ -5,8 +5,8 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use cellfs_cell::lifecycle::RestartCommand;
 use cellfs_control::client::ControlClient;
-use cellfs_services::lifecycle::RestartCommand;
 use harness::{
     RunningNode, SOON, TestCluster, cellfs, git, program, rounds, run, tool, wait_converged,
     wait_until,

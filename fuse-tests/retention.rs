@@ -11,8 +11,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-use cellfs_services::history::reports::LogEntry;
-use cellfs_services::retention::reports::{ExpiryReport, RetentionReport, VolumeGcReport};
+use cellfs_history::reports::LogEntry;
+use cellfs_retention::reports::{ExpiryReport, RetentionReport, VolumeGcReport};
 use harness::copies::{wait_for_copy, wait_for_same};
 use harness::git::{self, git};
 use harness::tree::{chunk_bytes, disk_use};

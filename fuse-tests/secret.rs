@@ -1,6 +1,6 @@
 //! Tests of cells whose nodes share a secret.
 
-use cellfs_services::replication::reports::PeerState;
+use cellfs_replication::reports::PeerState;
 use harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, cellfs, free_port, wait_until};
 
 const SECRET: &str = "correct horse battery staple";

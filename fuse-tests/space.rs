@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
-use cellfs_services::space::reports::SpaceReport;
+use cellfs_plain::space::reports::SpaceReport;
 use harness::observers::count_steps;
 use harness::shell::{sh, shell_command};
 use harness::{RunningNode, SOON, TestCluster, program, run, wait_converged, wait_until};

@@ -12,7 +12,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use cellfs_services::volumes::reports::{PathConflict, PathConflictVersion};
+use cellfs_cell::volumes::reports::{PathConflict, PathConflictVersion};
 use harness::{RunningNode, SOON, TestCluster, wait_converged, wait_until};
 use testkit::noise;
 

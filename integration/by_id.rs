@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use cellfs_services::replication::reports::PeerState;
+use cellfs_replication::reports::PeerState;
 use harness::{RunningNode, SOON, TestCluster, program, run, wait_until};
 use serde_json::Value;
 use testkit::fresh_noise;

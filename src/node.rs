@@ -25,7 +25,7 @@ use cellfs_base::known_folders::KnownFolders;
 use cellfs_base::mount_options::MountOptions;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_interfaces::fuse::folders::FolderTable;
-use cellfs_services::wiring::Services;
+use cellfs_wiring::Services;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 

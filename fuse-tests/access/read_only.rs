@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use cellfs_services::replication::reports::PeerState;
+use cellfs_replication::reports::PeerState;
 use harness::git::git;
 use harness::{SOON, TestCluster, free_port, wait_converged, wait_until};
 

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::Write;
 
-use cellfs_services::copies::reports::LayoutReport;
+use cellfs_content::reports::LayoutReport;
 use harness::copies::LONG;
 use harness::shell::shell_command;
 use harness::tree::chunk_bytes;

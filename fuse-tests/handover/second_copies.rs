@@ -3,7 +3,7 @@
 use std::fs;
 
 use cellfs_control::client::ControlClient;
-use cellfs_services::handover::commands::LossesCommand;
+use cellfs_handover::commands::LossesCommand;
 use harness::copies::LONG;
 use harness::git::{self, git};
 use harness::{TestCluster, wait_until};

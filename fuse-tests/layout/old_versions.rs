@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cellfs_services::retention::reports::RetentionReport;
+use cellfs_retention::reports::RetentionReport;
 use harness::copies::LONG;
 use harness::git::{self, git};
 use harness::tree::chunk_bytes;

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use cellfs_services::mirrors::commands::MirrorHold;
-use cellfs_services::retention::reports::RetentionReport;
+use cellfs_mirrors::commands::MirrorHold;
+use cellfs_retention::reports::RetentionReport;
 use harness::git::{fsck, git, init, rev, try_git};
 use harness::mirrors::{serve_git, server_repository, wait_for_mirror};
 use harness::{RunningNode, SOON, TestCluster, free_port, wait_converged, wait_until};

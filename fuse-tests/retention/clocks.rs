@@ -4,8 +4,8 @@ use std::fs;
 use std::time::Duration;
 
 use cellfs_base::{calendar, clock};
-use cellfs_services::history::reports::LogEntry;
-use cellfs_services::retention::reports::{PurgeReport, PurgeState};
+use cellfs_history::reports::LogEntry;
+use cellfs_retention::reports::{PurgeReport, PurgeState};
 use harness::git::{self, git};
 use harness::{RunningNode, SOON, TestCluster, TestNodeBuilder, wait_converged, wait_until};
 use testkit::fresh_noise;

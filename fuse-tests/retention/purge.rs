@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cellfs_services::retention::reports::PurgeReport;
+use cellfs_retention::reports::PurgeReport;
 use harness::copies::wait_for_same;
 use harness::git::{self, commit_all, git};
 use harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until};

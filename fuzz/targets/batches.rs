@@ -6,14 +6,16 @@ use cellfs_fuzz::FuzzedParser;
 use cellfs_interfaces::{api, lfs, ssh};
 use cellfs_network::replicator::stream::fuzzing as stream;
 use cellfs_network::transfer::fuzzing as transfer;
-use cellfs_services::mirrors;
 use cellfs_storage::git::fuzzing as git;
 
 const PARSERS: &[FuzzedParser] = &[
     FuzzedParser::new(api::fuzzing::check, api::fuzzing::seeds),
     FuzzedParser::new(lfs::fuzzing::check, lfs::fuzzing::seeds),
     FuzzedParser::new(ssh::lfs_fuzzing::check, ssh::lfs_fuzzing::seeds),
-    FuzzedParser::new(mirrors::fuzzing::check, mirrors::fuzzing::seeds),
+    FuzzedParser::new(
+        cellfs_mirrors::fuzzing::check,
+        cellfs_mirrors::fuzzing::seeds,
+    ),
     // The largest object that may be a delta.
     FuzzedParser::new(stream::check_stream, stream::stream_seeds).allow_mib(64),
     // zlib expands a thousandfold.

@@ -6,51 +6,49 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cellfs_backups::commands::{BackupReport, BackupsCommand};
 use cellfs_base::cid::Cid;
 use cellfs_base::config::{NodeOptions, start_only};
 use cellfs_base::path::VolumePath;
+use cellfs_cell::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
+use cellfs_cell::members::commands::{
+    AdmitCommand, InviteCommand, MemberEntry, MembersCommand, ReconnectCommand,
+};
+use cellfs_cell::objects::commands::{
+    AddCommand, AddResponse, CatalogObject, GetCommand, ListObjectsCommand, ObjectPage, ObjectStat,
+    StatObjectCommand,
+};
+use cellfs_cell::tokens::commands::{ListTokensCommand, TokenResponse, UrlCommand};
+use cellfs_cell::volumes::commands::{DefaultBranchCommand, IgnoreCommand, ListVolumesCommand};
+use cellfs_cell::volumes::lost::ListLossesCommand;
+use cellfs_cell::volumes::reports::{
+    IgnoreReport, MountStatus, PathConflict, PathConflictVersion, VolumeSummary,
+};
+use cellfs_content::commands::{LayoutCommand, PinCommand, ScrubCommand, TagsCommand};
+use cellfs_content::reports::{
+    DeferredDrop, LayoutReport, MemberTags, PinReport, VolumeScrubReport,
+};
 use cellfs_control::byte_stream::ByteStream;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::lock::StateLock;
 use cellfs_control::readiness::{ReadinessReporter, ReadyInfo};
 use cellfs_control::server::ControlServer;
 use cellfs_control::table::CommandTable;
-use cellfs_past::merges::{MergeLogEntry, MergeLogSide};
-use cellfs_services::backups::commands::{BackupReport, BackupsCommand};
-use cellfs_services::copies::commands::{LayoutCommand, PinCommand, ScrubCommand, TagsCommand};
-use cellfs_services::copies::reports::{
-    DeferredDrop, LayoutReport, MemberTags, PinReport, VolumeScrubReport,
-};
-use cellfs_services::handover::commands::{CutOffCommand, LeaveCommand, LossesCommand};
-use cellfs_services::handover::forget::{ForgetNodesCommand, ForgetReport};
-use cellfs_services::handover::reports::LossReport;
-use cellfs_services::health::commands::{
+use cellfs_handover::commands::{CutOffCommand, LeaveCommand, LossesCommand};
+use cellfs_handover::forget::{ForgetNodesCommand, ForgetReport};
+use cellfs_handover::reports::LossReport;
+use cellfs_health::commands::{
     OverviewCommand, StartSettingsCommand, StatusCommand, TrafficCommand,
 };
-use cellfs_services::health::reports::{
-    HeadStatus, NodeOverview, NodeStatus, TrafficReport, VolumeStatus,
-};
-use cellfs_services::history::commands::{
+use cellfs_health::reports::{HeadStatus, NodeOverview, NodeStatus, TrafficReport, VolumeStatus};
+use cellfs_history::commands::{
     CheckoutCommand, ConflictsCommand, DiffCommand, LogCommand, MergesCommand, ResolveCommand,
     RestoreCommand,
 };
-use cellfs_services::history::reports::{ChangeReport, ConflictPage, LogEntry, MergeLog};
-use cellfs_services::lifecycle::{AttachCommand, DetachCommand, RestartCommand, ShutdownCommand};
-use cellfs_services::members::commands::{
-    AdmitCommand, InviteCommand, MemberEntry, MembersCommand, ReconnectCommand,
-};
-use cellfs_services::objects::commands::{
-    AddCommand, AddResponse, CatalogObject, GetCommand, ListObjectsCommand, ObjectPage, ObjectStat,
-    StatObjectCommand,
-};
-use cellfs_services::retention::commands::GcCommand;
-use cellfs_services::retention::reports::VolumeGcReport;
-use cellfs_services::tokens::commands::{ListTokensCommand, TokenResponse, UrlCommand};
-use cellfs_services::volumes::commands::{DefaultBranchCommand, IgnoreCommand, ListVolumesCommand};
-use cellfs_services::volumes::lost::ListLossesCommand;
-use cellfs_services::volumes::reports::{
-    IgnoreReport, MountStatus, PathConflict, PathConflictVersion, VolumeSummary,
-};
+use cellfs_history::reports::{ChangeReport, ConflictPage, LogEntry, MergeLog};
+use cellfs_past::merges::{MergeLogEntry, MergeLogSide};
+use cellfs_retention::commands::GcCommand;
+use cellfs_retention::reports::VolumeGcReport;
 use cellfs_storage::git::gc::RepoSize;
 use futures::future::BoxFuture;
 use sha2::Digest;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use cellfs_services::replication::reports::PeerState;
+use cellfs_replication::reports::PeerState;
 use harness::git::{commit_all, fsck, try_git};
 use harness::net::{TestNetwork, cell, cell_with};
 use harness::tree::{manifest, same_soon};

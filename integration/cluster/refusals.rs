@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
-use cellfs_services::replication::reports::PeerState;
+use cellfs_replication::reports::PeerState;
 use harness::{SOON, TestCluster, wait_converged, wait_until};
 
 /// Starts a node that the cell must refuse. Returns the node's log.

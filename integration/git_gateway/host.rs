@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::id::{Oid, VolumeName};
+use cellfs_cell::volumes::git_setup;
 use cellfs_interfaces::git::MissingVolume;
 use cellfs_interfaces::git::{
     FetchReport, FetchVerdict, GitGateway, GitHost, GitRefusal, GitResult, PushAdmission,
@@ -17,7 +18,6 @@ use cellfs_interfaces::git::{
 use cellfs_interfaces::http;
 use cellfs_interfaces::http::{HttpSite, NodeEndpoints};
 use cellfs_interfaces::lfs::LfsGateway;
-use cellfs_services::volumes::git_setup;
 use futures::future::BoxFuture;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;

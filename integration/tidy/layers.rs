@@ -346,7 +346,7 @@ fn use_trees_are_expanded() {
 
 /// Returns the module of a file, such as `storage::git`. The crates of the services count as one.
 fn module_path(file: &str) -> String {
-    file.replace("services/cell/", "services/")
+    file.replace("cell/", "services/")
         .replace("services/replicas/", "services/")
         .trim_start_matches("src/")
         .trim_end_matches("/lib.rs")
@@ -376,8 +376,8 @@ pub(super) fn absolute_imports(file: &SourceFile) -> Vec<String> {
     // The names of metrics and log targets begin like crates, and stand in quotes.
     code = code
         .replace("\"cellfs_", "\"")
-        .replace("cellfs_services_cell", "cellfs_services")
-        .replace("cellfs_services_replicas", "cellfs_services")
+        .replace("cellfs_cell", "cellfs_services")
+        .replace("cellfs_replication", "cellfs_services")
         .replace("cellfs_", "crate::");
 
     let mut paths = imports(&code);

@@ -31,12 +31,12 @@ use cellfs_base::sync::lock;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::{StartupEvent, StartupListener};
-use cellfs_services::adoption::commands::{
+use cellfs_plain::adoption::commands::{
     CatchUpCommand, CoveredCommand, CoveredReport, OriginalsPlace, OutdatedCommand,
     OutdatedOriginal, SupplyCommand, SupplyProgress,
 };
-use cellfs_services::adoption::ledger::AdoptionLedger;
-use cellfs_services::adoption::originals::{HiddenFiles, OriginalStat};
+use cellfs_plain::adoption::ledger::AdoptionLedger;
+use cellfs_plain::adoption::originals::{HiddenFiles, OriginalStat};
 use rustix::fs::{CWD, Mode, OFlags};
 
 use self::deferral::SharedDeferral;

@@ -7,10 +7,10 @@ use cellfs_base::config::paths::{ROOT_STATE, default_state, expand_home};
 use cellfs_base::id::VolumeName;
 use cellfs_base::named_cells;
 use cellfs_base::readable::format_names;
+use cellfs_cell::objects::commands::ObjectQuery;
 use cellfs_control::Command;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::objects::commands::ObjectQuery;
 use clap::Args;
 use serde::Serialize;
 

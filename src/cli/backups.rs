@@ -1,7 +1,7 @@
 //! The command `cellfs node backups`.
 
+use cellfs_backups::commands::{BackupEntry, BackupReport, BackupsCommand};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::backups::commands::{BackupEntry, BackupReport, BackupsCommand};
 use clap::Args;
 
 use super::args::OutputArgs;

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::named_cells::{self, DEFAULT_CELL};
+use cellfs_cell::members::standing::NodeStanding;
 use cellfs_control::failure::CommandResult;
-use cellfs_services::members::standing::NodeStanding;
 
 use super::args::StateArgs;
 use super::output::print_line;

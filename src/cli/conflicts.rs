@@ -9,17 +9,17 @@ use std::{fs, io};
 use cellfs_base::path::{VolumePath, quote_for_shell};
 use cellfs_base::readable::format_bytes;
 use cellfs_base::text_file;
+use cellfs_cell::members::commands::MembersCommand;
+use cellfs_cell::volumes::commands::PathRequest;
+use cellfs_cell::volumes::reports::{PathConflict, PathConflictVersion};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::history::commands::{
+use cellfs_health::commands::StatusCommand;
+use cellfs_history::commands::{
     CheckoutCommand, ConflictsCommand, KeepBothCommand, MergesCommand, RequestedResolution,
     ResolveCommand,
 };
-use cellfs_services::history::reports::{ChangeReport, ConflictCheckout};
-use cellfs_services::members::commands::MembersCommand;
-use cellfs_services::volumes::commands::PathRequest;
-use cellfs_services::volumes::reports::{PathConflict, PathConflictVersion};
+use cellfs_history::reports::{ChangeReport, ConflictCheckout};
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_cell::volumes::commands::PathRequest;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::conversion::{
+use cellfs_files::conversion::{
     ConversionExtent, ConversionReport, ConvertCommand, MEDIA_THRESHOLD_BYTES,
 };
-use cellfs_services::volumes::commands::PathRequest;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};

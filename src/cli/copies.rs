@@ -4,13 +4,11 @@ use cellfs_base::config::{parse_weight, parse_zone};
 use cellfs_base::copy_number::CopyNumber;
 use cellfs_base::duration;
 use cellfs_base::readable::{format_bytes, format_seconds};
+use cellfs_cell::objects::commands::ObjectQuery;
+use cellfs_content::commands::{ContentSlotCommand, LayoutChange, LayoutCommand, PlannedNode};
+use cellfs_content::reports::{FileTotal, LayoutReport, SlotReport};
 use cellfs_control::failure::CommandResult;
-use cellfs_services::copies::commands::{
-    ContentSlotCommand, LayoutChange, LayoutCommand, PlannedNode,
-};
-use cellfs_services::copies::reports::{FileTotal, LayoutReport, SlotReport};
-use cellfs_services::handover::commands::AwaitDrainCommand;
-use cellfs_services::objects::commands::ObjectQuery;
+use cellfs_handover::commands::AwaitDrainCommand;
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs};

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_cell::volumes::reports::MountStatus;
 use cellfs_control::failure::CommandResult;
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::history::commands::DeletedFilesCommand;
-use cellfs_services::history::reports::{DeletedFiles, RestorableFile};
-use cellfs_services::volumes::reports::MountStatus;
+use cellfs_health::commands::StatusCommand;
+use cellfs_history::commands::DeletedFilesCommand;
+use cellfs_history::reports::{DeletedFiles, RestorableFile};
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};

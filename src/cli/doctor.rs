@@ -11,9 +11,9 @@ use cellfs_base::config::{ConfigLayer, NodeOptions};
 use cellfs_base::kernel::KernelVersion;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::handover::reports::HealthColor;
-use cellfs_services::health::commands::{HealthCommand, StatusCommand};
-use cellfs_services::health::reports::{HealthReport, NodeStatus};
+use cellfs_handover::reports::HealthColor;
+use cellfs_health::commands::{HealthCommand, StatusCommand};
+use cellfs_health::reports::{HealthReport, NodeStatus};
 use clap::Args;
 use serde::Serialize;
 

@@ -1,4 +1,4 @@
-//! `cellfs volume export`: the arguments, the progress and the report. [`cellfs_interfaces::extraction`] does the work.
+//! `cellfs volume export`: the arguments, the progress and the report. [`cellfs_plain::extraction`] does the work.
 //!
 //! `in_place` uses the same export for `cellfs umount --export` and `cellfs node leave --export`.
 
@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_interfaces::extraction;
-use cellfs_interfaces::extraction::{
+use cellfs_plain::extraction;
+use cellfs_plain::extraction::{
     ExtractionOptions, ExtractionPhase, ExtractionProgress, ExtractionRemark, ExtractionReport,
 };
 use clap::Args;

@@ -1,8 +1,8 @@
 //! The command `cellfs node forget`, and its report on what a node leaves behind.
 
+use cellfs_cell::members::commands::MemberEntry;
 use cellfs_control::failure::CommandResult;
-use cellfs_services::handover::forget::{ForgetNodesCommand, ForgetReport};
-use cellfs_services::members::commands::MemberEntry;
+use cellfs_handover::forget::{ForgetNodesCommand, ForgetReport};
 use clap::Args;
 
 use super::args::OutputArgs;

@@ -6,14 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use cellfs_base::git_program::install_hint;
+use cellfs_cell::events::commands::DescribeCommitsCommand;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::events::commands::DescribeCommitsCommand;
-use cellfs_services::history::commands::{DiffCommand, EntriesCommand, HistoryScope, LogCommand};
-use cellfs_services::history::entries::reports::{
-    HistoryEntry, HistoryEntryKind, HistoryEntryPage,
-};
-use cellfs_services::history::reports::{ChangeReport, LogEntry};
+use cellfs_history::commands::{DiffCommand, EntriesCommand, HistoryScope, LogCommand};
+use cellfs_history::entries::reports::{HistoryEntry, HistoryEntryKind, HistoryEntryPage};
+use cellfs_history::reports::{ChangeReport, LogEntry};
 use clap::Args;
 use serde_json::json;
 

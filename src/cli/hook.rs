@@ -4,11 +4,11 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use cellfs_base::event_helper;
+use cellfs_cell::volumes::git_setup::HOOK_NAMES;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_interfaces::git::hook;
 use cellfs_interfaces::web::decoder::ContentDecoder;
-use cellfs_services::mirrors::drivers;
-use cellfs_services::volumes::git_setup::HOOK_NAMES;
+use cellfs_mirrors::drivers;
 use clap::{Args, ValueEnum};
 
 #[derive(Debug, Args)]

@@ -1,8 +1,8 @@
 //! The command `cellfs volume ignore`.
 
 use cellfs_base::readable::format_bytes;
+use cellfs_cell::volumes::commands::IgnoreCommand;
 use cellfs_control::failure::CommandResult;
-use cellfs_services::volumes::commands::IgnoreCommand;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};

@@ -22,9 +22,9 @@ use cellfs_base::cid::Cid;
 use cellfs_base::id::VolumeName;
 use cellfs_base::sync::lock;
 use cellfs_base::{durable, text_file};
+use cellfs_cell::objects::commands::{AddCommand, ListObjectsCommand};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
-use cellfs_services::objects::commands::{AddCommand, ListObjectsCommand};
 use clap::Args;
 
 use super::args::{StateArgs, VolumeArgs};

@@ -2,10 +2,8 @@
 
 use std::io::{self, IsTerminal};
 
+use cellfs_cell::messages::commands::{EntryOwnersCommand, ReadEntriesCommand, WriteEntryCommand};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::messages::commands::{
-    EntryOwnersCommand, ReadEntriesCommand, WriteEntryCommand,
-};
 use clap::{Args, Subcommand};
 
 use super::args::{OutputArgs, StateArgs};

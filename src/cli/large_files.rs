@@ -2,10 +2,10 @@
 
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_cell::volumes::commands::PathRequest;
+use cellfs_content::commands::{PinCommand, TagsCommand};
+use cellfs_content::reports::{FilePlacement, PinReport, PlacementReport};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::copies::commands::{PinCommand, TagsCommand};
-use cellfs_services::copies::reports::{FilePlacement, PinReport, PlacementReport};
-use cellfs_services::volumes::commands::PathRequest;
 use clap::Args;
 
 use super::args::OutputArgs;

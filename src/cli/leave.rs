@@ -5,15 +5,13 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_cell::members::commands::{MembersCommand, MembershipState};
+use cellfs_cell::members::secret::HasSecretCommand;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::handover::commands::{
-    CutOffCommand, HandoverCommand, LeaveCommand, LossesCommand,
-};
-use cellfs_services::handover::leave::LAST_MEMBER;
-use cellfs_services::handover::reports::HandoverProgress;
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::members::commands::{MembersCommand, MembershipState};
-use cellfs_services::members::secret::HasSecretCommand;
+use cellfs_handover::commands::{CutOffCommand, HandoverCommand, LeaveCommand, LossesCommand};
+use cellfs_handover::leave::LAST_MEMBER;
+use cellfs_handover::reports::HandoverProgress;
+use cellfs_health::commands::StatusCommand;
 use clap::Args;
 
 use super::args::StateArgs;

@@ -7,12 +7,12 @@ use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeou
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::{format_count, format_names};
+use cellfs_cell::volumes::commands::PathRequest;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::VerdictAge;
-use cellfs_services::levels::commands::{CountHostsCommand, SyncCommand};
-use cellfs_services::levels::reports::ReplicaReport;
-use cellfs_services::volumes::commands::PathRequest;
+use cellfs_health::commands::VerdictAge;
+use cellfs_replication::levels::commands::{CountHostsCommand, SyncCommand};
+use cellfs_replication::levels::reports::ReplicaReport;
 use clap::Args;
 use serde_json::json;
 

@@ -1,8 +1,8 @@
 //! The commands `cellfs volume quota` and `cellfs volume protect`.
 
 use cellfs_base::size;
+use cellfs_cell::limits::{LimitChange, LimitsCommand};
 use cellfs_control::failure::CommandResult;
-use cellfs_services::limits::{LimitChange, LimitsCommand};
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};

@@ -1,12 +1,12 @@
 //! `--join` on a running node that is the only member of its cell.
 
 use cellfs_base::config::NodeOptions;
+use cellfs_cell::lifecycle::{
+    ChangeCellCommand, ChangeCellOutcome, FORMER_CELL_NOTE, RestartCommand,
+};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::StartupListener;
-use cellfs_services::lifecycle::{
-    ChangeCellCommand, ChangeCellOutcome, FORMER_CELL_NOTE, RestartCommand,
-};
 
 use super::output::print_note;
 use super::restart::wait_for_successor;

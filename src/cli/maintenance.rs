@@ -1,14 +1,14 @@
 //! The commands `gc` and `scrub`.
 
 use cellfs_base::readable::{format_bytes, format_count};
+use cellfs_cell::volumes::commands::ListVolumesCommand;
+use cellfs_cell::volumes::lost::ListLossesCommand;
+use cellfs_content::commands::ScrubCommand;
+use cellfs_content::reports::VolumeScrubReport;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::copies::commands::ScrubCommand;
-use cellfs_services::copies::reports::VolumeScrubReport;
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::retention::commands::GcCommand;
-use cellfs_services::retention::reports::VolumeGcReport;
-use cellfs_services::volumes::commands::ListVolumesCommand;
-use cellfs_services::volumes::lost::ListLossesCommand;
+use cellfs_health::commands::StatusCommand;
+use cellfs_retention::commands::GcCommand;
+use cellfs_retention::reports::VolumeGcReport;
 
 use super::args::OutputArgs;
 use super::output::{TextTable, print_json_list, print_line};

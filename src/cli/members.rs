@@ -4,13 +4,13 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use cellfs_base::{duration, named_cells};
+use cellfs_cell::members::commands::{AdmitCommand, InviteCommand, MemberRole, MembersCommand};
+use cellfs_cell::members::tickets::{ListTicketsCommand, RevokeTicketCommand};
+use cellfs_cell::volumes::admission::describe_admission;
+use cellfs_cell::volumes::commands::ListVolumesCommand;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::members::commands::{AdmitCommand, InviteCommand, MemberRole, MembersCommand};
-use cellfs_services::members::tickets::{ListTicketsCommand, RevokeTicketCommand};
-use cellfs_services::volumes::admission::describe_admission;
-use cellfs_services::volumes::commands::ListVolumesCommand;
+use cellfs_health::commands::StatusCommand;
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs};

@@ -4,9 +4,9 @@ use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
 
 use cellfs_base::duration;
+use cellfs_cell::messages::commands::{CellMessage, ReceiveCommand, SendCommand};
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_gossip::limits::BODY_BYTES_MAX;
-use cellfs_services::messages::commands::{CellMessage, ReceiveCommand, SendCommand};
 use clap::Args;
 use data_encoding::BASE64;
 

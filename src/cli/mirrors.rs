@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use cellfs_base::duration;
 use cellfs_base::secret_text::SecretText;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::mirrors::commands::{
+use cellfs_health::commands::StatusCommand;
+use cellfs_mirrors::commands::{
     AddMirrorCommand, MirrorChange, MirrorStatus, RemoveMirrorCommand, ResolveMirrorCommand,
 };
 use clap::{ArgGroup, Args, Subcommand};

@@ -10,7 +10,7 @@ use cellfs_base::mount_options::MountOptions;
 use cellfs_base::mount_table::FS_TYPE;
 use cellfs_base::{dead_mount, mount_table};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::adoption::originals::UNMOUNTED_NOTE;
+use cellfs_plain::adoption::originals::UNMOUNTED_NOTE;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
 

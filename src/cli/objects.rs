@@ -14,15 +14,15 @@ use cellfs_base::cid::Cid;
 use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel, parse_timeout};
 use cellfs_base::readable::format_bytes;
 use cellfs_base::sha256::Sha256Hasher;
-use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
-use cellfs_services::levels::commands::{ChangeObjectCommand, ObjectChange};
-use cellfs_services::levels::reports::ReplicaReport;
-use cellfs_services::objects::commands::{
+use cellfs_cell::objects::commands::{
     AddCommand, CatalogObject, GetCommand, ListObjectsCommand, ObjectPage, ObjectQuery,
     StatObjectCommand,
 };
-use cellfs_services::objects::commands::{ListChunksCommand, ObjectChunk};
+use cellfs_cell::objects::commands::{ListChunksCommand, ObjectChunk};
+use cellfs_control::client::ControlClient;
+use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
+use cellfs_replication::levels::commands::{ChangeObjectCommand, ObjectChange};
+use cellfs_replication::levels::reports::ReplicaReport;
 use clap::{Args, Subcommand};
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};
@@ -365,7 +365,7 @@ pub(super) struct StatArgs {
 #[derive(serde::Serialize)]
 struct StatOutput<'a> {
     #[serde(flatten)]
-    stat: &'a cellfs_services::objects::commands::ObjectStat,
+    stat: &'a cellfs_cell::objects::commands::ObjectStat,
     #[serde(skip_serializing_if = "Option::is_none")]
     chunks: Option<&'a [ObjectChunk]>,
 }

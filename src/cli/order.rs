@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use cellfs_control::failure::CommandResult;
-use cellfs_services::ordering::commands::{OrderChange, OrderCommand, OrderReport};
-use cellfs_services::ordering::reports::OrderingStatus;
+use cellfs_ordering::commands::{OrderChange, OrderCommand, OrderReport};
+use cellfs_ordering::reports::OrderingStatus;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};

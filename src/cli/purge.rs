@@ -6,10 +6,8 @@ use std::path::PathBuf;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::{format_bytes, format_names};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::retention::commands::PurgeCommand;
-use cellfs_services::retention::reports::{
-    ListedPurge, PurgeReport, PurgeState, UnlistedVersionState,
-};
+use cellfs_retention::commands::PurgeCommand;
+use cellfs_retention::reports::{ListedPurge, PurgeReport, PurgeState, UnlistedVersionState};
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};

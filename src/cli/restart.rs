@@ -10,12 +10,12 @@ use cellfs_base::config::NodeOptions;
 use cellfs_base::container::log_hint;
 use cellfs_base::kernel::{KernelVersion, RestartMethod};
 use cellfs_base::readable::format_count;
+use cellfs_cell::lifecycle::RestartCommand;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_control::lock::StateLock;
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::health::reports::NodeStatus;
-use cellfs_services::lifecycle::RestartCommand;
+use cellfs_health::commands::StatusCommand;
+use cellfs_health::reports::NodeStatus;
 
 use super::args::OutputArgs;
 use super::output::{print_json, print_line};

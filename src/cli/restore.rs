@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
+use cellfs_cell::volumes::commands::PathRequest;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::history::commands::{
+use cellfs_history::commands::{
     FixRevisionCommand, PreviewRestoreCommand, RestoreCommand, RestoreDeletedCommand,
 };
-use cellfs_services::history::reports::{ChangeReport, SkippedPath};
-use cellfs_services::volumes::commands::PathRequest;
+use cellfs_history::reports::{ChangeReport, SkippedPath};
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};

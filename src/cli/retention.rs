@@ -4,8 +4,8 @@ use cellfs_base::duration;
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_base::retention_policy::RetentionPolicy;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::retention::commands::{PolicyChange, RetentionCommand};
-use cellfs_services::retention::reports::{KeptContent, PolicyLoss, RetentionReport};
+use cellfs_retention::commands::{PolicyChange, RetentionCommand};
+use cellfs_retention::reports::{KeptContent, PolicyLoss, RetentionReport};
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};

@@ -2,11 +2,11 @@
 //!
 //! A branch or a tag keeps its meaning, so a command translates a name only after the node has refused it.
 
+use cellfs_cell::volumes::commands::PathRequest;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::history::commands::{DiffCommand, LogCommand, RestoreCommand};
-use cellfs_services::history::reports::LogEntry;
-use cellfs_services::volumes::commands::PathRequest;
+use cellfs_history::commands::{DiffCommand, LogCommand, RestoreCommand};
+use cellfs_history::reports::LogEntry;
 
 /// Stands for the version before the last change of a path's content.
 const PREVIOUS: &str = "previous";

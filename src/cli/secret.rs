@@ -1,7 +1,7 @@
 //! The command `cellfs node secret replace`.
 
+use cellfs_cell::members::secret::ReplaceSecretCommand;
 use cellfs_control::failure::CommandResult;
-use cellfs_services::members::secret::ReplaceSecretCommand;
 use clap::Subcommand;
 
 use super::args::OutputArgs;

@@ -14,10 +14,10 @@ use cellfs_base::config::paths::{default_state, expand_home};
 use cellfs_base::io_error::if_present;
 use cellfs_base::sha256::Sha256Hasher;
 use cellfs_base::{durable, mount_table};
+use cellfs_cell::volumes::reports::MountStatus;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::health::reports::NodeStatus;
-use cellfs_services::volumes::reports::MountStatus;
+use cellfs_health::commands::StatusCommand;
+use cellfs_health::reports::NodeStatus;
 use clap::Subcommand;
 
 pub(super) use self::unit::ServiceFolder;

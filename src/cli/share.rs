@@ -7,12 +7,12 @@ use cellfs_base::access::AccessGrant;
 use cellfs_base::readable::{format_bytes, format_names};
 use cellfs_base::secret_text::SecretText;
 use cellfs_base::size;
+use cellfs_cell::members::secret_lookalikes::find_lookalike;
+use cellfs_cell::tokens::commands::TokenSummary;
+use cellfs_cell::tokens::links::{ShareCommand, SharedLink};
+use cellfs_cell::tokens::passwords::PASSWORD_BYTES_MAX;
+use cellfs_cell::tokens::reach::LinkAudience;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::members::secret_lookalikes::find_lookalike;
-use cellfs_services::tokens::commands::TokenSummary;
-use cellfs_services::tokens::links::{ShareCommand, SharedLink};
-use cellfs_services::tokens::passwords::PASSWORD_BYTES_MAX;
-use cellfs_services::tokens::reach::LinkAudience;
 use clap::Args;
 use serde_json::json;
 

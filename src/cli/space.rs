@@ -9,8 +9,8 @@ use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::{format_bytes, format_count, format_names};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::space::commands::{RemoveSetAsideCommand, SpaceCommand};
-use cellfs_services::space::reports::{MovedOriginals, SetAsideRemoval, SpaceAdvice, SpaceReport};
+use cellfs_plain::space::commands::{RemoveSetAsideCommand, SpaceCommand};
+use cellfs_plain::space::reports::{MovedOriginals, SetAsideRemoval, SpaceAdvice, SpaceReport};
 use clap::{Args, Subcommand};
 
 use super::args::OutputArgs;

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use cellfs_base::ssh_key::SshPublicKey;
 use cellfs_base::text_file;
-use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_interfaces::ssh::forced;
-use cellfs_services::tokens::ssh_keys::{
+use cellfs_cell::tokens::ssh_keys::{
     AddSshKeysCommand, HostKeyCommand, ListSshKeysCommand, RemoveSshKeyCommand, SshKeyReport,
 };
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_interfaces::ssh::forced;
 use clap::{Args, Subcommand};
 
 use super::args::OutputArgs;

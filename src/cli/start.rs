@@ -12,10 +12,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use cellfs_backups::refuse_start_in_backup;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::id::VolumeName;
 use cellfs_base::pasted;
 use cellfs_base::readable::format_names;
+use cellfs_cell::lifecycle::AttachCommand;
+use cellfs_cell::members::commands::ReconnectCommand;
+use cellfs_cell::members::identity_mark;
+use cellfs_cell::members::join_target::JoinTarget;
+use cellfs_cell::volumes::commands::{DefaultBranchCommand, ListVolumesCommand};
+use cellfs_cell::volumes::reports::VolumeSummary;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::lock::{StateLock, StateLockError};
@@ -23,15 +30,8 @@ use cellfs_control::readiness::{
     ReadinessReporter, ReadyInfo, StartupEvent, StartupListener, StartupPipe,
 };
 use cellfs_control::restart::{CHECKS_SETTINGS, takes_over};
+use cellfs_health::commands::StatusCommand;
 use cellfs_interfaces::http;
-use cellfs_services::backups::refuse_start_in_backup;
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::lifecycle::AttachCommand;
-use cellfs_services::members::commands::ReconnectCommand;
-use cellfs_services::members::identity_mark;
-use cellfs_services::members::join_target::JoinTarget;
-use cellfs_services::volumes::commands::{DefaultBranchCommand, ListVolumesCommand};
-use cellfs_services::volumes::reports::VolumeSummary;
 use clap::Args;
 
 use self::background::spawn_background;

@@ -10,7 +10,7 @@ use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::{StartupEvent, StartupListener};
 use cellfs_control::restart::takes_over;
-use cellfs_services::health::commands::StartSettingsCommand;
+use cellfs_health::commands::StartSettingsCommand;
 use clap::ArgMatches;
 
 use super::config::last_start::{LastStart, SettingSources, list_values};

@@ -9,15 +9,13 @@ use cellfs_base::jobs::JobReport;
 use cellfs_base::readable::{format_bytes, format_count, format_names};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
-use cellfs_services::handover::reports::HealthColor;
-use cellfs_services::health::commands::{
-    HealthCommand, OverviewCommand, StatusCommand, VerdictAge,
-};
-use cellfs_services::health::reports::{
+use cellfs_handover::reports::HealthColor;
+use cellfs_health::commands::{HealthCommand, OverviewCommand, StatusCommand, VerdictAge};
+use cellfs_health::reports::{
     DepartureVerdict, HealthReport, NodeOverview, NodeStatus, TrafficReport, VolumeStatus,
 };
-use cellfs_services::history::commands::ConflictsCommand;
-use cellfs_services::replication::reports::{PeerState, PeerStatus};
+use cellfs_history::commands::ConflictsCommand;
+use cellfs_replication::reports::{PeerState, PeerStatus};
 use clap::Args;
 use serde_json::json;
 

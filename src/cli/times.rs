@@ -9,8 +9,8 @@ use cellfs_base::id::VolumeName;
 use cellfs_base::{calendar, clock};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::history::commands::FixRevisionCommand;
+use cellfs_health::commands::StatusCommand;
+use cellfs_history::commands::FixRevisionCommand;
 
 use super::output::print_note;
 

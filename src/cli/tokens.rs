@@ -8,10 +8,10 @@ use cellfs_base::access::{AccessGrant, AccessRights};
 use cellfs_base::duration;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
-use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::tokens::commands::{
+use cellfs_cell::tokens::commands::{
     ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenResponse, TokenSummary,
 };
+use cellfs_control::failure::{CommandError, CommandResult};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 

@@ -3,9 +3,9 @@
 use cellfs_base::rate_limits::{RateLimits, parse_rate_limit};
 use cellfs_base::readable::{format_bytes, format_count, format_seconds};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::TrafficCommand;
-use cellfs_services::health::reports::TrafficReport;
-use cellfs_services::replication::reports::Backlog;
+use cellfs_health::commands::TrafficCommand;
+use cellfs_health::reports::TrafficReport;
+use cellfs_replication::reports::Backlog;
 use clap::Args;
 
 use super::args::OutputArgs;

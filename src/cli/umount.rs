@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use cellfs_base::container::log_hint;
+use cellfs_cell::lifecycle::{DetachCommand, ShutdownCommand};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_control::lock::StateLock;
-use cellfs_services::lifecycle::{DetachCommand, ShutdownCommand};
 use clap::Args;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};

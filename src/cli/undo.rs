@@ -2,9 +2,9 @@
 
 use cellfs_base::readable::format_count;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::history::commands::UndoCommand;
-use cellfs_services::history::entries::reports::{FileChangeKind, UndoObstacle, UndoReport};
-use cellfs_services::history::reports::SkipReason;
+use cellfs_history::commands::UndoCommand;
+use cellfs_history::entries::reports::{FileChangeKind, UndoObstacle, UndoReport};
+use cellfs_history::reports::SkipReason;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};

@@ -5,12 +5,12 @@ use std::path::{Component, Path, PathBuf};
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
+use cellfs_cell::volumes::commands::{ListVolumesCommand, PathRequest, StoredPathCommand};
+use cellfs_cell::volumes::reports::MountStatus;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::health::reports::NodeStatus;
-use cellfs_services::volumes::commands::{ListVolumesCommand, PathRequest, StoredPathCommand};
-use cellfs_services::volumes::reports::MountStatus;
+use cellfs_health::commands::StatusCommand;
+use cellfs_health::reports::NodeStatus;
 use clap::Args;
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};

@@ -4,16 +4,16 @@ use std::collections::HashMap;
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::readable::format_bytes;
-use cellfs_control::client::ControlClient;
-use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::tokens::commands::UrlCommand;
-use cellfs_services::volume_removal::RemoveVolumeCommand;
-use cellfs_services::volumes::commands::{
+use cellfs_cell::tokens::commands::UrlCommand;
+use cellfs_cell::volumes::commands::{
     CreateVolumeCommand, DefaultBranchCommand, ListVolumesCommand,
 };
-use cellfs_services::volumes::lost::AcceptLossCommand;
-use cellfs_services::volumes::names::RenameVolumeCommand;
-use cellfs_services::volumes::reports::VolumeSummary;
+use cellfs_cell::volumes::lost::AcceptLossCommand;
+use cellfs_cell::volumes::names::RenameVolumeCommand;
+use cellfs_cell::volumes::reports::VolumeSummary;
+use cellfs_control::client::ControlClient;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_retention::volume_removal::RemoveVolumeCommand;
 use clap::{Args, Subcommand};
 
 use super::args::{OutputArgs, StateArgs, VolumeArgs};

@@ -13,11 +13,11 @@ use cellfs_base::backoff::Backoff;
 use cellfs_base::process_group::OwnedProcessGroup;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::{durable, duration, text_file};
+use cellfs_cell::events::commands::EventQuery;
+use cellfs_cell::events::reports::{CellEvent, EventDetail};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
-use cellfs_services::events::commands::EventQuery;
-use cellfs_services::events::reports::{CellEvent, EventDetail};
-use cellfs_services::health::commands::StatusCommand;
+use cellfs_health::commands::StatusCommand;
 use clap::Args;
 
 use super::args::{OutputArgs, VolumeArgs};

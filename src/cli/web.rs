@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 
 use cellfs_base::durable;
 use cellfs_base::readable::format_seconds;
+use cellfs_cell::tokens::reach::{LinkAudience, LinkReach, ReachCommand};
 use cellfs_control::failure::CommandResult;
 use cellfs_interfaces::web::link::{WebLink, WebLinkCommand};
 use cellfs_interfaces::web::qr_code;
-use cellfs_services::tokens::reach::{LinkAudience, LinkReach, ReachCommand};
 use clap::Args;
 use maud::{DOCTYPE, html};
 

@@ -37,11 +37,11 @@ pub(crate) use self::media_type::{OCTET_STREAM, is_utf8_text, media_type_of};
 pub(crate) use self::monitoring::method_label;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::metrics::{self, OperationLabel};
-use cellfs_services::events::EventService;
-use cellfs_services::files::Files;
-use cellfs_services::health::HealthService;
-use cellfs_services::mirrors::MirrorService;
-use cellfs_services::wiring::Services;
+use cellfs_cell::events::EventService;
+use cellfs_files::Files;
+use cellfs_health::HealthService;
+use cellfs_mirrors::MirrorService;
+use cellfs_wiring::Services;
 
 use self::query::QueryParameters;
 use self::request::ApiRequest;

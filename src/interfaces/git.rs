@@ -33,12 +33,12 @@ pub use self::backend::GitBackend;
 pub use self::screen::{FetchVerdict, UploadPackRequest};
 use cellfs_base::access::AccessGrant;
 use cellfs_base::id::{Oid, VolumeName};
-use cellfs_services::volumes::incoming_room::IncomingRoom;
+use cellfs_cell::volumes::incoming_room::IncomingRoom;
 
 use self::slots::ProcessPool;
 use crate::http::{HttpGateway, HttpPeer, ResponseBody};
 pub use cellfs_base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
-use cellfs_services::volumes::git_setup;
+use cellfs_cell::volumes::git_setup;
 
 /// What a host does about a volume that does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

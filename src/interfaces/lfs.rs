@@ -41,7 +41,7 @@ pub use self::ordered::OrderedLfsLocks;
 use cellfs_base::access::AccessGrant;
 use cellfs_base::content::ContentReader;
 use cellfs_base::id::{InvalidId, VolumeName};
-use cellfs_services::volumes::incoming_room::IncomingRoom;
+use cellfs_cell::volumes::incoming_room::IncomingRoom;
 use cellfs_storage::chunk::Sha256;
 
 use crate::git::MissingVolume;
@@ -56,7 +56,7 @@ pub const BATCH_OBJECTS_MAX: usize = 1_000;
 /// Maximum size of a JSON request body.
 pub const JSON_BYTES_MAX: usize = 1 << 20;
 /// Largest object.
-const OBJECT_BYTES_MAX: u64 = cellfs_services::files::CONTENT_BYTES_MAX;
+const OBJECT_BYTES_MAX: u64 = cellfs_files::CONTENT_BYTES_MAX;
 /// Maximum number of locks per volume.
 const LOCKS_MAX: usize = 10_000;
 /// Maximum length of a locked path.

@@ -4,7 +4,6 @@
 //! An interface translates between its protocol and the services. It decides nothing itself.
 
 pub mod api;
-pub mod extraction;
 pub mod fuse;
 pub mod git;
 pub mod lfs;

@@ -7,7 +7,7 @@ use cellfs_base::state_origin::StateOrigin;
 use cellfs_base::state_text;
 use cellfs_commits::state_files::list_paths;
 use cellfs_network::replicator::HeadAnnouncement;
-use cellfs_services::retention::ledger::RetentionLedger;
+use cellfs_retention::ledger::RetentionLedger;
 use tempfile::TempDir;
 
 use super::*;

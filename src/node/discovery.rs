@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use cellfs_base::config::NodeOptions;
 use cellfs_base::fan_out::FanOut;
 use cellfs_base::timeouts;
+use cellfs_cell::members::join_target::JoinTarget;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::ReadinessReporter;
 use cellfs_network::peers::{NearbyCell, fetch_node_info, find_nearby_cells};
-use cellfs_services::members::join_target::JoinTarget;
 
 /// Covers the queries after 0, 1 and 3 s. A node skips one if it has just answered somebody else.
 const SEARCH_TIME: Duration = Duration::from_millis(3500);

@@ -6,19 +6,19 @@ use std::sync::Arc;
 use cellfs_base::access::AccessGrant;
 use cellfs_base::id::VolumeName;
 use cellfs_base::sync::lock;
-use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_control::readiness::ReadyInfo;
-use cellfs_control::table::CommandTable;
-use cellfs_interfaces::http::{BulkConnectionHandler, NodeEndpoints};
-use cellfs_network::peers::PeerNetwork;
-use cellfs_services::adoption::commands::{CoveredCommand, CoveredReport};
-use cellfs_services::blocking::Blocking;
-use cellfs_services::handover::reports::HealthColor;
-use cellfs_services::lifecycle::{
+use cellfs_cell::blocking::Blocking;
+use cellfs_cell::lifecycle::{
     AttachCommand, DetachCommand, DetachStoppedCommand, FinishWritesCommand, RestartCommand,
     ShutdownCommand,
 };
-use cellfs_services::ordering::IdleLeases;
+use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_control::readiness::ReadyInfo;
+use cellfs_control::table::CommandTable;
+use cellfs_handover::reports::HealthColor;
+use cellfs_interfaces::http::{BulkConnectionHandler, NodeEndpoints};
+use cellfs_network::peers::PeerNetwork;
+use cellfs_ordering::IdleLeases;
+use cellfs_plain::adoption::commands::{CoveredCommand, CoveredReport};
 use futures::future::BoxFuture;
 use tokio::net::TcpStream;
 use tokio_rustls::server::StartHandshake;
@@ -53,10 +53,7 @@ impl NodeInner {
             return Err(ending_error());
         }
         self.replicas.leaders.step_down().await;
-        self.replicas
-            .ordering
-            .step_down_or_warn(IdleLeases::Keep)
-            .await;
+        self.ordering.step_down_or_warn(IdleLeases::Keep).await;
         let prepared = self.blocking(move |n| n.prepare_restart(command.program));
         let prepared = prepared.await;
         if !self.cell.stop.is_cancelled() {
@@ -67,10 +64,7 @@ impl NodeInner {
 
     async fn shut_down(self: Arc<Self>, _: ShutdownCommand) -> CommandResult<()> {
         self.replicas.leaders.step_down().await;
-        self.replicas
-            .ordering
-            .step_down_or_warn(IdleLeases::Release)
-            .await;
+        self.ordering.step_down_or_warn(IdleLeases::Release).await;
         let pending = lock(&self.pending_restart);
         self.cell.stop.cancel();
         pending.is_none().then_some(()).ok_or_else(ending_error)

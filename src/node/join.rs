@@ -7,17 +7,17 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_backups::rescue::refuse_former_secret;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::sync::lock;
 use cellfs_base::{named_cells, tasks, timeouts};
+use cellfs_cell::members::join_target::JoinTarget;
+use cellfs_cell::members::secret::SecretKey;
+use cellfs_cell::members::secret_lookalikes;
+use cellfs_cell::volumes::awaited::AwaitedMarks;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::ReadinessReporter;
 use cellfs_network::peers::{CellMembership, PeerConfig, PeerRefusal, PeersError};
-use cellfs_services::backups::rescue::refuse_former_secret;
-use cellfs_services::members::join_target::JoinTarget;
-use cellfs_services::members::secret::SecretKey;
-use cellfs_services::members::secret_lookalikes;
-use cellfs_services::volumes::awaited::AwaitedMarks;
 
 use super::lone_join;
 

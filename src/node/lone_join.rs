@@ -14,14 +14,14 @@ use cellfs_base::durable;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::timeouts;
+use cellfs_cell::lifecycle::{ChangeCellCommand, ChangeCellOutcome, FORMER_CELL_NOTE};
+use cellfs_cell::members::join_target::JoinTarget;
+use cellfs_cell::members::standing::list_used_volumes;
+use cellfs_cell::volumes::awaited::AwaitedMarks;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::{ReadinessReporter, StartupEvent, StartupListener};
 use cellfs_control::table::ProgressSender;
 use cellfs_network::peers::{CellMembership, PeerConfig, fetch_node_info};
-use cellfs_services::lifecycle::{ChangeCellCommand, ChangeCellOutcome, FORMER_CELL_NOTE};
-use cellfs_services::members::join_target::JoinTarget;
-use cellfs_services::members::standing::list_used_volumes;
-use cellfs_services::volumes::awaited::AwaitedMarks;
 
 use super::NodeInner;
 use super::join::join_with_retries;

@@ -8,12 +8,12 @@ use std::fs;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::durable;
 use cellfs_base::io_error::if_present;
+use cellfs_cell::members::identity_mark;
+use cellfs_cell::members::join_target::JoinTarget;
+use cellfs_cell::members::secret::SecretKey;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::readiness::ReadinessReporter;
 use cellfs_network::peers::{CellMembership, NodeKey, PeerConfig, PeerRefusal, PeersError};
-use cellfs_services::members::identity_mark;
-use cellfs_services::members::join_target::JoinTarget;
-use cellfs_services::members::secret::SecretKey;
 
 use super::join::join_with_retries;
 use super::lone_join::{STAGING_DIR, discard_staged, exchange_membership};

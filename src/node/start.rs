@@ -4,11 +4,17 @@ use std::os::unix::process::CommandExt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cellfs_backups::former_copies::{describe_former_copies, set_volumes_aside};
+use cellfs_backups::refuse_start_in_backup;
+use cellfs_backups::rescue::prepare_restored_copy;
 use cellfs_base::config::KeepPolicy;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::id::NodeId;
 use cellfs_base::sync::lock;
 use cellfs_base::thread_panics;
+use cellfs_cell::blocking::Blocking;
+use cellfs_cell::volumes::MountedFolders as _;
+use cellfs_cell::volumes::content_disk::ContentDisk;
 use cellfs_control::failure::{CommandError, CommandExitCode, CommandResult};
 use cellfs_control::lock::StateLock;
 use cellfs_control::readiness::ReadinessReporter;
@@ -22,15 +28,9 @@ use cellfs_interfaces::lfs::{LfsBackend, LfsGateway};
 use cellfs_interfaces::ssh::{SshGateway, SshListeners};
 use cellfs_interfaces::web::WebGateway;
 use cellfs_network::peers::{MemberRole, NodeKey, PeerConfig, PeerNetwork};
-use cellfs_services::backups::former_copies::{describe_former_copies, set_volumes_aside};
-use cellfs_services::backups::refuse_start_in_backup;
-use cellfs_services::backups::rescue::prepare_restored_copy;
-use cellfs_services::blocking::Blocking;
-use cellfs_services::ordering::IdleLeases;
-use cellfs_services::retention::clocks::SaveOccasion;
-use cellfs_services::volumes::MountedFolders as _;
-use cellfs_services::volumes::content_disk::ContentDisk;
-use cellfs_services::wiring::{ServiceInputs, Services};
+use cellfs_ordering::IdleLeases;
+use cellfs_retention::clocks::SaveOccasion;
+use cellfs_wiring::{ServiceInputs, Services};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -156,7 +156,7 @@ async fn serve(
     let ssh = SshListeners::bind(&options.ssh, &key).await?;
     options.ssh.listen = ssh.address();
     let mut config = peer_config(&options, &key);
-    config.is_paused = cellfs_services::replication::traffic::was_paused(&options.state);
+    config.is_paused = cellfs_replication::traffic::was_paused(&options.state);
     let (cell, mut origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
     config.is_named_cell = cellfs_base::named_cells::is_named(&options.state);
     prepare_restored_copy(&options.state, origin == MembershipOrigin::Joined)?;
@@ -333,7 +333,7 @@ async fn start_services(
     let volume = open_all(node).await?;
     // After `cellfs node restart` programs are waiting for their folders.
     if !cellfs_control::restart::takes_over() {
-        node.replicas.scrub.await_damaged_volumes().await;
+        node.content.scrub.await_damaged_volumes().await;
     }
     // Take over inherited mounts early, because applications are blocked on the mounts.
     node.blocking(|n| {
@@ -364,7 +364,7 @@ async fn start_services(
         members: node.cell.members.clone(),
         volumes: node.cell.volumes.clone(),
         objects: node.cell.objects.clone(),
-        ordering: node.replicas.ordering.clone(),
+        ordering: node.ordering.clone(),
     });
     let git = GitGateway::open(
         repositories,
@@ -413,7 +413,7 @@ async fn start_services(
         node.cell.members.follow_join_targets()?;
         node.replicas.receipt.start(&node.cell.jobs).await;
         first_sync(node, &volume, readiness).await;
-        if let Err(failure) = node.replicas.placement.end_former_drain().await {
+        if let Err(failure) = node.content.placement.end_former_drain().await {
             readiness.note(format!("this node still drains: {}", failure.what));
         }
     } else {
@@ -580,10 +580,7 @@ async fn drain(node: &Arc<NodeInner>, peers: &Arc<PeerNetwork>) {
         Ok(())
     });
     let _the_commits_matter_more = tokio::time::timeout(DRAIN_TIMEOUT, unmounted).await;
-    node.replicas
-        .ordering
-        .step_down_or_warn(IdleLeases::Release)
-        .await;
+    node.ordering.step_down_or_warn(IdleLeases::Release).await;
     let work = node.blocking(|n| {
         for v in n.cell.volumes.all() {
             if let Err(e) = v.stop() {

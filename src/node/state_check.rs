@@ -13,6 +13,9 @@ use cellfs_base::jobs::{self, Jobs};
 use cellfs_base::state_origin::StateOrigin;
 use cellfs_base::stop_record::StopRecord;
 use cellfs_base::{durable, tasks};
+use cellfs_cell::members::standing::NodeStanding;
+use cellfs_cell::volumes::awaited::AwaitedMarks;
+use cellfs_cell::volumes::syncthing;
 use cellfs_commits::state_files::expected;
 use cellfs_commits::state_files::expected::{LostFile, NodeActivity};
 use cellfs_commits::state_files::{
@@ -21,11 +24,8 @@ use cellfs_commits::state_files::{
 };
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_interfaces::fuse::folders::FolderTable;
+use cellfs_ordering::{distrust_log, replace_lost_log};
 use cellfs_removal::repair_shallow_file;
-use cellfs_services::members::standing::NodeStanding;
-use cellfs_services::ordering::{distrust_log, replace_lost_log};
-use cellfs_services::volumes::awaited::AwaitedMarks;
-use cellfs_services::volumes::syncthing;
 
 /// The time after which a new file is in the list of expected files.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(5);

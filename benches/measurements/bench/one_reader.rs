@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use cellfs_services::copies::reports::{FileHolder, PlacementReport};
+use cellfs_content::reports::{FileHolder, PlacementReport};
 use harness::tree::copy;
 use harness::{TestCluster, rounds, run};
 

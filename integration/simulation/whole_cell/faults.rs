@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use cellfs_cell::lifecycle::RestartCommand;
 use cellfs_control::client::ControlClient;
-use cellfs_services::lifecycle::RestartCommand;
 use harness::whole_cell::cell::{Cell, name_of};
 use harness::whole_cell::ledger::{Node, Place};
 use harness::whole_cell::steps::files::{commit, create_content, refuse, store};

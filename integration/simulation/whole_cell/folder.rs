@@ -10,7 +10,6 @@ use cellfs_base::interrupt;
 use cellfs_base::sync::lock;
 use cellfs_model::lease::LeaseRefusal;
 use cellfs_model::record::model::FileKind;
-use cellfs_services::wiring::Services;
 use cellfs_volume::error::VolumeError;
 use cellfs_volume::fs::{
     CallerCredentials, FsResult, InodeStat, LockAttempt, LockProgress, OpenAccess, OpenMode,
@@ -19,6 +18,7 @@ use cellfs_volume::fs::{
 use cellfs_volume::inodes::inode::{InodeNumber, ROOT_INO};
 use cellfs_volume::inodes::locks::{FileLock, LockFamily};
 use cellfs_volume::ordered::FlushScope;
+use cellfs_wiring::Services;
 use harness::SOON;
 use harness::whole_cell::cell::Reply;
 use harness::whole_cell::disks::FileLengths;

@@ -7,7 +7,7 @@ use std::io::{self, Read};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use cellfs_base::name::EntryName;
-use cellfs_services::adoption::originals::{OriginalStat, copy_ranges, open_file};
+use cellfs_plain::adoption::originals::{OriginalStat, copy_ranges, open_file};
 use rustix::fs::{
     self, AtFlags, FileType, Gid, Mode, OFlags, StatxTimestamp, Timespec, Timestamps, Uid,
     XattrFlags,

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use cellfs_base::sync::lock;
-use cellfs_services::copies::keep::local_copies::DownloadDeferral;
+use cellfs_content::keep::local_copies::DownloadDeferral;
 
 /// The deferral of one command. Clones share it.
 #[derive(Clone, Debug, Default)]

@@ -18,17 +18,17 @@ use std::time::{Duration, Instant};
 use cellfs_base::directory_trail::open_directory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_cell::volumes::syncthing::SYNCTHING_MARKER;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::adoption::commands::{
+use cellfs_plain::adoption::commands::{
     CommitAdoptedCommand, CoveredReport, InspectNamesCommand, InspectedName, RivalStoresCommand,
 };
-use cellfs_services::adoption::ledger::{AdoptionFact, AdoptionLedger};
-use cellfs_services::adoption::originals::{
+use cellfs_plain::adoption::ledger::{AdoptionFact, AdoptionLedger};
+use cellfs_plain::adoption::originals::{
     ADOPTION_PREFIX, OriginalStat, find_linked_rules, is_git_directory, is_operation_entry,
     list_names,
 };
-use cellfs_services::volumes::syncthing::SYNCTHING_MARKER;
 use rustix::fs::{self, FileType, Mode};
 use rustix::io::Errno;
 

@@ -5,8 +5,8 @@ use std::path::Path;
 use cellfs_base::path::quote_for_shell;
 use cellfs_base::readable::{format_count, format_names};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::adoption::commands::CoveredReport;
-use cellfs_services::adoption::ledger::AdoptionLedger;
+use cellfs_plain::adoption::commands::CoveredReport;
+use cellfs_plain::adoption::ledger::AdoptionLedger;
 
 use super::plan::AdoptionPlan;
 use super::relocation::OriginalsMover;

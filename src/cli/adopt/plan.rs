@@ -11,10 +11,10 @@ use cellfs_base::name::{EntryName, SNAPSHOT_DIR_NAME};
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::adoption::commands::{OriginalFate, OutdatedOriginal};
-use cellfs_services::adoption::exceptions::{IgnoreFilePair, is_newly_released};
-use cellfs_services::adoption::ledger::{AdoptionFact, AdoptionLedger};
-use cellfs_services::adoption::originals::{
+use cellfs_plain::adoption::commands::{OriginalFate, OutdatedOriginal};
+use cellfs_plain::adoption::exceptions::{IgnoreFilePair, is_newly_released};
+use cellfs_plain::adoption::ledger::{AdoptionFact, AdoptionLedger};
+use cellfs_plain::adoption::originals::{
     DEPTH_MAX, EntryDigest, OriginalStat, database_name, find_linked_rules, list_names,
     sidecar_names,
 };

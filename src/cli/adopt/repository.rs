@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use cellfs_base::directory_trail::open_directory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_services::adoption::originals::{GIT_DIRECTORY, IndexedFiles, OriginalStat, open_file};
+use cellfs_plain::adoption::originals::{GIT_DIRECTORY, IndexedFiles, OriginalStat, open_file};
 use rustix::fs::FileType;
 
 /// A longer file is not read into memory, and is adopted like an untracked one.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_count;
-use cellfs_services::adoption::commands::{OriginalFate, OtherCopy, OutdatedOriginal};
+use cellfs_plain::adoption::commands::{OriginalFate, OtherCopy, OutdatedOriginal};
 
 /// The skipped entries of one adoption.
 #[derive(Debug, Default)]

@@ -8,10 +8,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use cellfs_base::known_folders::{KnownFolder, KnownFolders};
 use cellfs_base::mount_table::{self, FS_TYPE, MountEntry};
+use cellfs_cell::volumes::reports::MountStatus;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::volumes::reports::MountStatus;
+use cellfs_health::commands::StatusCommand;
 
 use super::LocalCell;
 use crate::cli::mount_point::{has_files, is_cellfs_mount};

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use cellfs_base::id::NodeId;
-use cellfs_services::members::standing::NodeStanding;
+use cellfs_cell::members::standing::NodeStanding;
 
 /// A state directory, which may be unused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -159,7 +159,7 @@ fn judge_chosen(node: LocalNode, origin: ChoiceOrigin, goal: &JoinGoal) -> Start
 
 #[cfg(test)]
 mod tests {
-    use cellfs_services::members::standing::StoredMembership;
+    use cellfs_cell::members::standing::StoredMembership;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::CommandResult;
 use cellfs_control::lock::StateLock;
-use cellfs_services::health::commands::VerdictAge;
+use cellfs_health::commands::VerdictAge;
 use serde::Serialize;
 
 use super::{LocalCell, folders};

@@ -82,7 +82,7 @@ fn list_needs(version: KernelVersion, detected: Option<FuseFeatures>) -> [Kernel
 
 #[cfg(test)]
 mod tests {
-    use cellfs_services::handover::reports::HealthColor;
+    use cellfs_handover::reports::HealthColor;
 
     use super::*;
 

@@ -8,8 +8,8 @@ use cellfs_base::commit_time::CLOCK_WARNING_PREFIX;
 use cellfs_base::fusermount::FusermountFault;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::{clock, container, git_program};
-use cellfs_services::handover::reports::HealthColor;
-use cellfs_services::health::reports::NodeStatus;
+use cellfs_handover::reports::HealthColor;
+use cellfs_health::reports::NodeStatus;
 use rustix::fs::{Access, access, statvfs};
 use rustix::thread::{CapabilitySet, capabilities};
 

@@ -7,8 +7,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use cellfs_base::readable::format_count;
-use cellfs_services::health::reports::NodeStatus;
-use cellfs_services::replication::reports::{PeerState, PeerStatus};
+use cellfs_health::reports::NodeStatus;
+use cellfs_replication::reports::{PeerState, PeerStatus};
 
 use super::Finding;
 use crate::cli::status::describe_path;

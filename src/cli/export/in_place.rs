@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::known_folders::KnownFolders;
+use cellfs_cell::lifecycle::{DetachStoppedCommand, FinishWritesCommand};
+use cellfs_cell::volumes::commands::ListVolumesCommand;
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_interfaces::extraction::{
+use cellfs_health::commands::StatusCommand;
+use cellfs_plain::extraction::{
     ExtractionOptions, ExtractionReport, ExtractionSurvey, extract_verified,
 };
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::lifecycle::{DetachStoppedCommand, FinishWritesCommand};
-use cellfs_services::volumes::commands::ListVolumesCommand;
 use serde::Serialize;
 
 use super::obstacles::{RoomClaims, check_own_state, check_place, suggest_plain_export};

@@ -17,8 +17,8 @@ use cellfs_base::durable;
 use cellfs_base::io_error::if_present;
 use cellfs_base::sha256::Sha256Hasher;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::adoption::originals::UNMOUNTED_NOTE;
-use cellfs_services::adoption::siblings::{BEFORE_EXPORT_ENDING, name_sibling};
+use cellfs_plain::adoption::originals::UNMOUNTED_NOTE;
+use cellfs_plain::adoption::siblings::{BEFORE_EXPORT_ENDING, name_sibling};
 use data_encoding::HEXLOWER;
 
 use crate::cli::mount_point::is_cellfs_mount;

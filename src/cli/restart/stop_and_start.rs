@@ -5,10 +5,10 @@
 use std::path::Path;
 
 use cellfs_base::path::quote_for_shell;
+use cellfs_cell::volumes::reports::MountStatus;
 use cellfs_control::client::ControlClient;
 use cellfs_control::command;
 use cellfs_control::failure::CommandError;
-use cellfs_services::volumes::reports::MountStatus;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::config::last_start::LastStart;

@@ -5,10 +5,10 @@ use std::path::Path;
 use cellfs_base::config::paths::default_state;
 use cellfs_base::config::{ConfigLayer, NodeOptions};
 use cellfs_base::named_cells::{self, DEFAULT_CELL};
+use cellfs_cell::members::explain_withheld_join;
+use cellfs_cell::members::join_target::JoinTarget;
+use cellfs_cell::members::standing::{NodeStanding, identify_hosts, list_used_volumes};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::members::explain_withheld_join;
-use cellfs_services::members::join_target::JoinTarget;
-use cellfs_services::members::standing::{NodeStanding, identify_hosts, list_used_volumes};
 
 use crate::cli::cells::start_choice::{
     ChoiceOrigin, JoinGoal, LocalNode, StartChoice, StartRequest, choose_start,

@@ -6,9 +6,9 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use cellfs_base::known_folders::KnownFolder;
+use cellfs_cell::members::standing::NodeStanding;
 use cellfs_control::failure::{CommandError, CommandResult};
 use cellfs_control::lock::StateLock;
-use cellfs_services::members::standing::NodeStanding;
 use clap::ArgMatches;
 
 use super::{CommandCaller, ProcessContext};

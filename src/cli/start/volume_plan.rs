@@ -9,11 +9,11 @@ use cellfs_base::config::NodeOptions;
 use cellfs_base::id::VolumeName;
 use cellfs_base::known_folders::KnownFolder;
 use cellfs_base::readable::format_names;
+use cellfs_cell::lifecycle::DetachCommand;
+use cellfs_cell::members::standing::NodeStanding;
+use cellfs_cell::volumes::commands::{DefaultBranchCommand, ListVolumesCommand};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::lifecycle::DetachCommand;
-use cellfs_services::members::standing::NodeStanding;
-use cellfs_services::volumes::commands::{DefaultBranchCommand, ListVolumesCommand};
 
 use crate::cli::adopt::AdoptionWish;
 use crate::cli::adopt::mixing::VolumeClash;

@@ -9,9 +9,9 @@ use std::time::Duration;
 use cellfs_base::readable::{format_bytes, format_count, format_seconds};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::health::commands::{StatusCommand, TrafficCommand, VerdictAge};
-use cellfs_services::health::reports::{NodeOverview, NodeStatus, TrafficReport, TransferStatus};
-use cellfs_services::replication::reports::PeerState;
+use cellfs_health::commands::{StatusCommand, TrafficCommand, VerdictAge};
+use cellfs_health::reports::{NodeOverview, NodeStatus, TrafficReport, TransferStatus};
+use cellfs_replication::reports::PeerState;
 
 use super::{ask_for_overview, name_peer};
 use crate::cli::output::{CLEAR_LINE, print_line, sanitize};
@@ -165,8 +165,8 @@ fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) ->
 
 #[cfg(test)]
 mod tests {
-    use cellfs_services::health::reports::{MemberBacklog, TransferSource, VolumeStatus};
-    use cellfs_services::replication::reports::{Backlog, PeerStatus};
+    use cellfs_health::reports::{MemberBacklog, TransferSource, VolumeStatus};
+    use cellfs_replication::reports::{Backlog, PeerStatus};
 
     use super::*;
 

@@ -13,7 +13,7 @@ use cellfs_base::memory::{self, MemoryClaim};
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::tasks;
-use cellfs_services::files::{FilesError, UploadSource, WriteOperation};
+use cellfs_files::{FilesError, UploadSource, WriteOperation};
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
 use data_encoding::{BASE64, BASE64_NOPAD};
 use futures::future::BoxFuture;

@@ -3,7 +3,7 @@
 //! Invariant: in a body that passes, only content is long. The parser therefore needs memory in proportion to the
 //! content, however malformed the rest is.
 
-use cellfs_services::files::{BATCH_CHANGES_MAX, FilesError};
+use cellfs_files::{BATCH_CHANGES_MAX, FilesError};
 
 use super::error::{ApiError, ApiResult};
 

@@ -6,11 +6,11 @@ use std::fmt::Display;
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::volume_limits::LimitRefusal;
+use cellfs_cell::events::EventQueryError;
+use cellfs_cell::events::entry::CursorError;
 use cellfs_control::failure::{CommandError, CommandExitCode};
+use cellfs_files::FilesError;
 use cellfs_model::lease::LeaseRefusal;
-use cellfs_services::events::EventQueryError;
-use cellfs_services::events::entry::CursorError;
-use cellfs_services::files::FilesError;
 use cellfs_volume::fs::by_path::PathRefusal;
 use hyper::header::{self, HeaderValue};
 use hyper::{Response, StatusCode};

@@ -6,7 +6,7 @@ use cellfs_base::consistency::ConsistencyDemand;
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
-use cellfs_services::files::{FilesCall, PathContents, ReadTarget, WriteOperation};
+use cellfs_files::{FilesCall, PathContents, ReadTarget, WriteOperation};
 use hyper::{Method, StatusCode};
 use serde_json::json;
 

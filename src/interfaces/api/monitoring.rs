@@ -4,7 +4,7 @@
 //! Invariant: an answer without a token names no file and no path.
 
 use cellfs_control::failure::CommandError;
-use cellfs_services::handover::reports::HealthColor;
+use cellfs_handover::reports::HealthColor;
 use hyper::{Method, StatusCode};
 
 use super::error::{ApiError, ApiResult};

@@ -10,10 +10,10 @@ use cellfs_base::mount_options::MountOptions;
 use cellfs_base::mount_table;
 use cellfs_base::path::quote_for_shell;
 use cellfs_base::sync::lock;
+use cellfs_cell::volumes::reports::MountStatus;
+use cellfs_cell::volumes::{HiddenFilesWait, MountedFolders};
 use cellfs_control::failure::{CommandError, CommandResult};
-use cellfs_services::adoption::commands::CoveredReport;
-use cellfs_services::volumes::reports::MountStatus;
-use cellfs_services::volumes::{HiddenFilesWait, MountedFolders};
+use cellfs_plain::adoption::commands::CoveredReport;
 use cellfs_volume::Volume;
 use cellfs_volume::error::VolumeError;
 

@@ -7,8 +7,8 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use cellfs_base::path::{VolumePath, quote_for_shell};
-use cellfs_services::adoption::originals::{OriginalStat, open_below};
-use cellfs_services::volumes::syncthing::{SYNCTHING_MARKER, list_shared_dirs};
+use cellfs_cell::volumes::syncthing::{SYNCTHING_MARKER, list_shared_dirs};
+use cellfs_plain::adoption::originals::{OriginalStat, open_below};
 use cellfs_volume::Volume;
 
 use super::covered::CoveredDirectory;

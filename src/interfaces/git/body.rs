@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use bytes::{Buf, Bytes, BytesMut};
 use cellfs_base::memory::MemoryClaim;
-use cellfs_services::volumes::incoming_room::IncomingRoom;
+use cellfs_cell::volumes::incoming_room::IncomingRoom;
 use flate2::write::MultiGzDecoder;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;

@@ -12,7 +12,7 @@ use cellfs_base::access::AccessRights;
 use cellfs_base::git_program::require_git;
 use cellfs_base::id::VolumeName;
 use cellfs_base::memory::MemoryShortage;
-use cellfs_services::volumes::git_setup;
+use cellfs_cell::volumes::git_setup;
 use futures::StreamExt;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 
 use cellfs_base::id::VolumeName;
 use cellfs_base::sync::lock;
-use cellfs_services::tokens::random_bytes;
-use cellfs_services::volumes::git_setup;
+use cellfs_cell::tokens::random_bytes;
+use cellfs_cell::volumes::git_setup;
 
 /// The running pushes by secret key.
 #[derive(Debug, Default)]

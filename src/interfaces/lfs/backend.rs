@@ -8,16 +8,16 @@ use cellfs_base::access::AccessGrant;
 use cellfs_base::content::ContentReader;
 use cellfs_base::id::VolumeName;
 use cellfs_base::tasks;
-use cellfs_services::blocking::Blocking;
-use cellfs_services::members::MemberService;
-use cellfs_services::objects::ObjectService;
-use cellfs_services::ordering::OrderingService;
-use cellfs_services::tokens::TokenService;
-use cellfs_services::volumes::incoming_room::IncomingRoom;
-use cellfs_services::volumes::large_file_index::{
+use cellfs_cell::blocking::Blocking;
+use cellfs_cell::members::MemberService;
+use cellfs_cell::objects::ObjectService;
+use cellfs_cell::tokens::TokenService;
+use cellfs_cell::volumes::incoming_room::IncomingRoom;
+use cellfs_cell::volumes::large_file_index::{
     LargeFileIndex, LargeFileIndexError, LocalAvailability,
 };
-use cellfs_services::volumes::{VolumeService, large_file_index};
+use cellfs_cell::volumes::{VolumeService, large_file_index};
+use cellfs_ordering::OrderingService;
 use cellfs_storage::chunk::Sha256;
 use cellfs_volume::Volume;
 use futures::StreamExt;

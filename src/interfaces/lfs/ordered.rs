@@ -6,8 +6,8 @@ use std::sync::Arc;
 use cellfs_base::id::{LeaseId, VolumeName};
 use cellfs_base::path::VolumePath;
 use cellfs_model::lease::registers::PathLock;
-use cellfs_services::ordering::clients::PathLockOutcome;
-use cellfs_services::ordering::{ListedPathLock, OrderingService};
+use cellfs_ordering::clients::PathLockOutcome;
+use cellfs_ordering::{ListedPathLock, OrderingService};
 
 use super::locks::{LfsLock, LfsLockError};
 

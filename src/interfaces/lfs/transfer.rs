@@ -11,7 +11,7 @@ use bytes::Bytes;
 use cellfs_base::precondition::ConditionVerdict;
 use cellfs_base::sha256::Sha256Hasher;
 use cellfs_base::tasks;
-use cellfs_services::volumes::incoming_room::IncomingRoom;
+use cellfs_cell::volumes::incoming_room::IncomingRoom;
 use cellfs_storage::chunk::Sha256;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap};

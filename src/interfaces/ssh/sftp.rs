@@ -18,8 +18,8 @@ use std::io;
 
 use bytes::Bytes;
 use cellfs_base::tasks;
-use cellfs_services::files::ClientCredentials;
-use cellfs_services::uploads::{OpenFileRequest, UploadClient, UploadError, UploadPlace};
+use cellfs_files::ClientCredentials;
+use cellfs_files::uploads::{OpenFileRequest, UploadClient, UploadError, UploadPlace};
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use russh_sftp::extensions;
 use russh_sftp::protocol::{

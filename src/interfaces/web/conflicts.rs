@@ -10,10 +10,10 @@ use std::path::Path;
 use std::str::FromStr;
 
 use cellfs_base::readable::{format_bytes, format_count};
-use cellfs_services::files::ReceivedBody;
-use cellfs_services::history::commands::{ConflictsCommand, RequestedResolution, ResolveCommand};
-use cellfs_services::history::reports::ConflictPage;
-use cellfs_services::volumes::reports::{PathConflict, PathConflictVersion};
+use cellfs_cell::volumes::reports::{PathConflict, PathConflictVersion};
+use cellfs_files::ReceivedBody;
+use cellfs_history::commands::{ConflictsCommand, RequestedResolution, ResolveCommand};
+use cellfs_history::reports::ConflictPage;
 use cellfs_volume::fs::by_path::PathEdit;
 use hyper::StatusCode;
 use maud::{Html, html};

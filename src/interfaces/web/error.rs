@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandExitCode};
-use cellfs_services::files::FilesError;
+use cellfs_files::FilesError;
 use cellfs_volume::fs::by_path::PathRefusal;
 use hyper::StatusCode;
 use maud::{Html, html};

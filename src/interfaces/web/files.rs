@@ -19,7 +19,7 @@ use std::str::FromStr;
 
 use cellfs_base::listing::{ListingPage, ListingQuery, PageEntry};
 use cellfs_base::readable::{format_bytes, format_count};
-use cellfs_services::files::PathContents;
+use cellfs_files::PathContents;
 use maud::{Html, html};
 
 use self::order::FolderOrder;

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cellfs_base::tasks;
-use cellfs_services::files::{GuestEntry, UploadSource};
-use cellfs_services::tokens::links::LINK_PREFIX;
-use cellfs_services::tokens::named::hash_secret;
-use cellfs_services::tokens::passwords::LinkRefusal;
+use cellfs_cell::tokens::links::LINK_PREFIX;
+use cellfs_cell::tokens::named::hash_secret;
+use cellfs_cell::tokens::passwords::LinkRefusal;
+use cellfs_files::{GuestEntry, UploadSource};
 use futures::future::BoxFuture;
 use hyper::body::{Body, Incoming};
 use hyper::http::request::Parts;

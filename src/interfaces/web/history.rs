@@ -13,12 +13,12 @@ pub(super) mod undo;
 use std::str::FromStr;
 
 use cellfs_base::path::VolumePath;
-use cellfs_services::blocking::Blocking;
-use cellfs_services::events::reports::ChangedPath;
-use cellfs_services::events::versions::VersionChanges;
-use cellfs_services::history::commands::LogCommand;
-use cellfs_services::history::entries::reports::FileChangeKind;
-use cellfs_services::history::reports::LogEntry;
+use cellfs_cell::blocking::Blocking;
+use cellfs_cell::events::reports::ChangedPath;
+use cellfs_cell::events::versions::VersionChanges;
+use cellfs_history::commands::LogCommand;
+use cellfs_history::entries::reports::FileChangeKind;
+use cellfs_history::reports::LogEntry;
 use maud::{Html, html};
 
 use super::error::PageResult;

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
+use cellfs_cell::tokens::TokenService;
 use cellfs_control::command;
 use cellfs_control::table::CommandTable;
-use cellfs_services::tokens::TokenService;
 use serde::{Deserialize, Serialize};
 
 use super::sessions::{LINK_LIFETIME, SessionTable};

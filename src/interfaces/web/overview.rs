@@ -11,14 +11,14 @@ use maud::{Html, html};
 
 pub(super) use self::usage::UsageHistory;
 use cellfs_base::readable::{format_bytes, format_count, format_seconds};
-use cellfs_services::blocking::Blocking;
-use cellfs_services::handover::reports::HealthColor;
-use cellfs_services::health::commands::{HealthCommand, OverviewCommand, VerdictAge};
-use cellfs_services::health::reports::{
+use cellfs_cell::blocking::Blocking;
+use cellfs_cell::tokens::commands::TokenState;
+use cellfs_handover::reports::HealthColor;
+use cellfs_health::commands::{HealthCommand, OverviewCommand, VerdictAge};
+use cellfs_health::reports::{
     HealthReport, NodeOverview, NodeStatus, StatusSummary, TrafficReport,
 };
-use cellfs_services::replication::reports::{Backlog, PeerState, PeerStatus};
-use cellfs_services::tokens::commands::TokenState;
+use cellfs_replication::reports::{Backlog, PeerState, PeerStatus};
 
 use super::error::PageResult;
 use super::layout::{MainTab, PageView};

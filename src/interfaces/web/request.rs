@@ -15,13 +15,13 @@ use cellfs_base::memory::MemoryClaim;
 use cellfs_base::named_cells;
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
+use cellfs_cell::volumes::commands::PathRequest;
 use cellfs_control::Command;
-use cellfs_services::files::{
+use cellfs_files::{
     ClientCredentials, FilesCall, FilesError, FilesResult, GuestEntry, PathContents, ReadTarget,
     UploadSource, WriteOperation,
 };
-use cellfs_services::levels::by_attribute::LEVEL_TIMEOUT;
-use cellfs_services::volumes::commands::PathRequest;
+use cellfs_replication::levels::by_attribute::LEVEL_TIMEOUT;
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Incoming};

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use cellfs_base::clock;
 use cellfs_base::sync::lock;
+use cellfs_cell::tokens::random_bytes;
 use cellfs_control::failure::CommandResult;
-use cellfs_services::tokens::random_bytes;
 use maud::Html;
 
 pub(super) const LINK_LIFETIME: Duration = Duration::from_secs(10 * 60);

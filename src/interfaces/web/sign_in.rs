@@ -3,7 +3,7 @@
 //! Invariants: opening a link does not use it up, because chat programs open links to preview them.
 //! Nothing here tells a stranger about the node.
 
-use cellfs_services::tokens::own::OwnToken;
+use cellfs_cell::tokens::own::OwnToken;
 use hyper::{HeaderMap, Response, StatusCode, header};
 use maud::html;
 

@@ -3,8 +3,8 @@
 use cellfs_base::id::VolumeName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::{format_bytes, format_count};
-use cellfs_services::space::commands::SpaceCommand;
-use cellfs_services::space::reports::{
+use cellfs_plain::space::commands::SpaceCommand;
+use cellfs_plain::space::reports::{
     LargestPath, MovedOriginals, SpaceAdvice, SpacePartSize, SpaceReport,
 };
 use maud::{Html, html};

@@ -4,11 +4,11 @@ use std::fs;
 use std::time::Duration;
 
 use cellfs_base::path::VolumePath;
+use cellfs_cell::volumes::commands::PathRequest;
+use cellfs_content::commands::WhereCommand;
+use cellfs_content::reports::{FilePlacement, PinReport, PlacementReport};
 use cellfs_control::client::ControlClient;
 use cellfs_control::failure::CommandResult;
-use cellfs_services::copies::commands::WhereCommand;
-use cellfs_services::copies::reports::{FilePlacement, PinReport, PlacementReport};
-use cellfs_services::volumes::commands::PathRequest;
 
 use super::{RunningNode, wait_until};
 

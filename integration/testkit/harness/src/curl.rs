@@ -4,9 +4,10 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use crate::RunningNode;
-use cellfs_services::tokens::own::OwnToken;
+use cellfs_cell::tokens::own::OwnToken;
 use serde_json::Value;
+
+use crate::RunningNode;
 
 /// curl with the address of a node and a token.
 #[derive(Clone, Debug)]

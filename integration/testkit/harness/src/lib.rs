@@ -35,14 +35,13 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use cellfs_control::client::ControlClient;
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::health::reports::{NodeStatus, VolumeStatus};
+use cellfs_health::commands::StatusCommand;
+use cellfs_health::reports::{NodeStatus, VolumeStatus};
+use cleanup::{OrphanGuard, TrackedProcess};
+pub use machine::{IoCount, cpu_seconds, free_port, memory_mib};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
-
-use cleanup::{OrphanGuard, TrackedProcess};
-pub use machine::{IoCount, cpu_seconds, free_port, memory_mib};
 pub use testkit::{rounds, sized};
 pub use waiting::{wait_converged, wait_converged_apart, wait_until};
 
@@ -648,7 +647,7 @@ impl RunningNode {
     }
 
     /// Returns one of the node's own tokens, which no command prints.
-    fn own_token(&self, token: cellfs_services::tokens::own::OwnToken) -> String {
+    fn own_token(&self, token: cellfs_cell::tokens::own::OwnToken) -> String {
         let text = std::fs::read_to_string(self.state().join("tokens")).expect("the tokens");
         let line = text.lines().nth(token as usize);
         line.expect("two tokens").to_owned()

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cellfs_services::mirrors::commands::MirrorStatus;
+use cellfs_mirrors::commands::MirrorStatus;
 
 use super::git::git;
 use super::observers::{BackgroundProcess, fetch_route};

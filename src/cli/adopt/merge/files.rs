@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 
 use cellfs_base::name::EntryName;
 use cellfs_control::client::ControlClient;
-use cellfs_services::adoption::commands::{AddVersionCommand, InspectedName};
-use cellfs_services::adoption::ledger::AdoptionFact;
-use cellfs_services::adoption::originals::{
+use cellfs_plain::adoption::commands::{AddVersionCommand, InspectedName};
+use cellfs_plain::adoption::ledger::AdoptionFact;
+use cellfs_plain::adoption::originals::{
     EntryDigest, OriginalStat, SHARED_MEMORY, database_name, is_state_entry, open_parent,
     sidecar_names,
 };

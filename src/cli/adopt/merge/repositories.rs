@@ -7,11 +7,9 @@ use cellfs_base::directory_trail::open_directory;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_control::client::ControlClient;
-use cellfs_services::adoption::commands::AddRepositoryCommand;
-use cellfs_services::adoption::ledger::AdoptionFact;
-use cellfs_services::adoption::originals::{
-    EntryDigest, GIT_DIRECTORY, OriginalStat, is_state_entry,
-};
+use cellfs_plain::adoption::commands::AddRepositoryCommand;
+use cellfs_plain::adoption::ledger::AdoptionFact;
+use cellfs_plain::adoption::originals::{EntryDigest, GIT_DIRECTORY, OriginalStat, is_state_entry};
 
 use super::{AdoptionRun, DirectoryPair};
 use crate::cli::adopt::failure::{EntryFailure, EntryResult};

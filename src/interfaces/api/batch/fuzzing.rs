@@ -1,6 +1,6 @@
 //! The entry for the fuzz target: the body of `POST /v1/batch/VOLUME`.
 
-use cellfs_services::files::BATCH_CHANGES_MAX;
+use cellfs_files::BATCH_CHANGES_MAX;
 use cellfs_volume::fs::by_path::PathEdit;
 
 use super::{BatchMeter, parse_batch};

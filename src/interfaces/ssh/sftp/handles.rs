@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use cellfs_services::uploads::OpenFileHandle;
+use cellfs_files::uploads::OpenFileHandle;
 use russh_sftp::protocol::SftpHandle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -14,11 +14,11 @@ use cellfs_base::listing::ListingQuery;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
-use cellfs_services::files::{
+use cellfs_files::uploads::{OpenFileFacts, UploadClient, UploadPlace, UploadService};
+use cellfs_files::{
     ClientCredentials, Files, FilesCall, FilesError, PathContents, ReadTarget, ReceivedBody,
     StoredContent, WriteOperation,
 };
-use cellfs_services::uploads::{OpenFileFacts, UploadClient, UploadPlace, UploadService};
 use cellfs_volume::fs::by_path::{PathChange, PathEdit, PathRefusal, WriteAttributes};
 use russh_sftp::protocol::FileAttributes;
 

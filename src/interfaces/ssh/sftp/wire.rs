@@ -7,8 +7,8 @@ use std::io;
 use bytes::Bytes;
 use cellfs_base::listing::EntryDescription;
 use cellfs_base::volume_limits::LimitRefusal;
-use cellfs_services::files::FilesError;
-use cellfs_services::uploads::{OpenFileFacts, UploadError};
+use cellfs_files::FilesError;
+use cellfs_files::uploads::{OpenFileFacts, UploadError};
 use cellfs_volume::fs::by_path::{CLIENT_MODE_BITS, PathRefusal, WriteAttributes};
 use russh_sftp::protocol::{
     Attrs, Data, ExtendedReply, FileAttributes, Handle, Packet, SftpString, StatusCode, VERSION,

@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use cellfs_base::copy_number::CopyNumber;
 use cellfs_base::readable::{format_bytes, format_count, format_seconds};
-use cellfs_services::copies::commands::{LayoutChange, LayoutCommand};
-use cellfs_services::copies::reports::{FileTotal, LayoutNodeState, LayoutReport};
+use cellfs_content::commands::{LayoutChange, LayoutCommand};
+use cellfs_content::reports::{FileTotal, LayoutNodeState, LayoutReport};
 use maud::{Html, html};
 
 use super::frame;

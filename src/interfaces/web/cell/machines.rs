@@ -3,14 +3,14 @@
 use cellfs_base::duration;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::readable::format_seconds;
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::health::reports::NodeStatus;
-use cellfs_services::members::commands::{
+use cellfs_cell::members::commands::{
     AdmitCommand, InviteCommand, MemberRole, MembersCommand, MembershipState,
 };
-use cellfs_services::ordering::reports::OrderingStatus;
-use cellfs_services::volumes::admission::describe_admission;
-use cellfs_services::volumes::commands::ListVolumesCommand;
+use cellfs_cell::volumes::admission::describe_admission;
+use cellfs_cell::volumes::commands::ListVolumesCommand;
+use cellfs_health::commands::StatusCommand;
+use cellfs_health::reports::NodeStatus;
+use cellfs_ordering::reports::OrderingStatus;
 use maud::{Html, html};
 
 use super::frame;

@@ -1,10 +1,8 @@
 //! Listing, adding and removing the mirrors on other git servers.
 
 use cellfs_base::secret_text::SecretText;
-use cellfs_services::health::commands::StatusCommand;
-use cellfs_services::mirrors::commands::{
-    AddMirrorCommand, MirrorState, MirrorStatus, RemoveMirrorCommand,
-};
+use cellfs_health::commands::StatusCommand;
+use cellfs_mirrors::commands::{AddMirrorCommand, MirrorState, MirrorStatus, RemoveMirrorCommand};
 use hyper::StatusCode;
 use maud::{Html, html};
 

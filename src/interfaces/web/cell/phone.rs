@@ -1,7 +1,7 @@
 //! Opens the page on a phone: a new link of `cellfs web`, as a QR code.
 
 use cellfs_base::readable::format_seconds;
-use cellfs_services::tokens::reach::{LinkAudience, ReachCommand};
+use cellfs_cell::tokens::reach::{LinkAudience, ReachCommand};
 use maud::{Html, html};
 
 use crate::web::address::PageAddress;

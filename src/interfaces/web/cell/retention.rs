@@ -5,8 +5,8 @@ use std::str::FromStr;
 use cellfs_base::duration;
 use cellfs_base::readable::{format_bytes, format_count};
 use cellfs_base::retention_policy::RetentionPolicy;
-use cellfs_services::retention::commands::{PolicyChange, RetentionCommand};
-use cellfs_services::retention::reports::{PolicyLoss, RetentionReport};
+use cellfs_retention::commands::{PolicyChange, RetentionCommand};
+use cellfs_retention::reports::{PolicyLoss, RetentionReport};
 use maud::{Html, html};
 
 use super::frame;

@@ -4,7 +4,7 @@ use cellfs_base::access::AccessRights;
 use cellfs_base::duration;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
-use cellfs_services::tokens::commands::{
+use cellfs_cell::tokens::commands::{
     ListTokensCommand, NewTokenCommand, RevokeTokenCommand, TokenState, TokenSummary,
 };
 use maud::{Html, html};

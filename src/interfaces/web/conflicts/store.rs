@@ -3,8 +3,8 @@
 //! Invariant: only the owner sees the sides and settles the store, because the sides are states of the past.
 
 use cellfs_base::readable::format_bytes;
-use cellfs_services::history::commands::{RequestedResolution, ResolveCommand};
-use cellfs_services::volumes::reports::{PathConflict, StoreDetails};
+use cellfs_cell::volumes::reports::{PathConflict, StoreDetails};
+use cellfs_history::commands::{RequestedResolution, ResolveCommand};
 use hyper::StatusCode;
 use maud::{Html, html};
 

@@ -15,9 +15,7 @@ use bytes::Bytes;
 use cellfs_base::listing::{ListingQuery, PageEntry};
 use cellfs_base::path::VolumePath;
 use cellfs_base::tasks;
-use cellfs_services::files::{
-    Files, FilesCall, FilesError, PathContents, ReadTarget, StoredContent,
-};
+use cellfs_files::{Files, FilesCall, FilesError, PathContents, ReadTarget, StoredContent};
 use cellfs_volume::fs::by_path::PathRefusal;
 use hyper::{Response, StatusCode};
 use rawzip::extra_fields::ExtraFieldId;

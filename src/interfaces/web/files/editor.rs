@@ -8,7 +8,7 @@ mod line_ends;
 use cellfs_base::listing::{EntryDescription, ListingQuery};
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::readable::format_bytes;
-use cellfs_services::files::{PathContents, ReceivedBody, StoredContent};
+use cellfs_files::{PathContents, ReceivedBody, StoredContent};
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use data_encoding::BASE64URL_NOPAD;
 use maud::html;

@@ -6,8 +6,8 @@
 use cellfs_base::listing::EntryDescription;
 use cellfs_base::path::VolumePath;
 use cellfs_base::readable::format_bytes;
-use cellfs_services::files::{GuestEntry, ReceivedBody};
-use cellfs_services::history::commands::TreeTagCommand;
+use cellfs_files::{GuestEntry, ReceivedBody};
+use cellfs_history::commands::TreeTagCommand;
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use maud::html;
 

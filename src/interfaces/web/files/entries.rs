@@ -6,8 +6,8 @@ use std::time::Duration;
 use cellfs_base::access::AccessRights;
 use cellfs_base::listing::PageEntry;
 use cellfs_base::readable::format_bytes;
-use cellfs_services::space::commands::DirectorySizesCommand;
-use cellfs_services::tokens::links::PathLinks;
+use cellfs_cell::tokens::links::PathLinks;
+use cellfs_plain::space::commands::DirectorySizesCommand;
 use maud::{Html, html};
 
 use super::order::{FolderOrder, SortColumn};

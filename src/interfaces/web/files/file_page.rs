@@ -2,8 +2,8 @@
 
 use cellfs_base::listing::EntryDescription;
 use cellfs_base::readable::format_bytes;
-use cellfs_services::files::{PathContents, StoredContent};
-use cellfs_services::levels::reports::LocateReport;
+use cellfs_files::{PathContents, StoredContent};
+use cellfs_replication::levels::reports::LocateReport;
 use maud::{Html, html};
 
 use super::order::FolderOrder;

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use cellfs_base::listing::ListingQuery;
 use cellfs_base::text_file;
-use cellfs_services::files::{PathContents, StoredContent};
+use cellfs_files::{PathContents, StoredContent};
 use hyper::{Response, StatusCode};
 use maud::{DOCTYPE, Html, html};
 use percent_encoding::percent_decode_str;

@@ -10,7 +10,7 @@ use cellfs_base::listing::{EntryDescription, ListingQuery, PageEntry};
 use cellfs_base::readable::format_bytes;
 use cellfs_base::tasks;
 use cellfs_base::text_file;
-use cellfs_services::files::{PathContents, StoredContent};
+use cellfs_files::{PathContents, StoredContent};
 use maud::{Html, html};
 
 use crate::api::{is_utf8_text, media_type_of};

@@ -11,7 +11,7 @@ use cellfs_base::listing::{EntryDescription, ListingQuery, PageEntry};
 use cellfs_base::path::VolumePath;
 use cellfs_base::tasks;
 use cellfs_control::failure::CommandError;
-use cellfs_services::files::{FilesError, PathContents, StoredContent};
+use cellfs_files::{FilesError, PathContents, StoredContent};
 use cellfs_volume::fs::by_path::PathRefusal;
 
 use self::terms::{SearchTerms, has_words};

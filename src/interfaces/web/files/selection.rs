@@ -5,7 +5,7 @@
 use cellfs_base::path::VolumePath;
 use cellfs_base::precondition::RequestConditions;
 use cellfs_base::readable::format_count;
-use cellfs_services::files::{ReceivedBody, WriteOperation};
+use cellfs_files::{ReceivedBody, WriteOperation};
 use cellfs_volume::fs::by_path::{PathChange, PathEdit};
 use hyper::Response;
 use maud::{Html, html};

@@ -2,8 +2,8 @@
 
 use cellfs_base::secret_text::SecretText;
 use cellfs_base::{duration, size};
-use cellfs_services::tokens::links::{FindLinksCommand, PathLinks, ShareCommand};
-use cellfs_services::tokens::reach::{LinkAudience, ReachCommand};
+use cellfs_cell::tokens::links::{FindLinksCommand, PathLinks, ShareCommand};
+use cellfs_cell::tokens::reach::{LinkAudience, ReachCommand};
 use maud::{Html, html};
 
 use crate::web::address::PageAddress;

@@ -4,7 +4,7 @@
 
 use cellfs_base::listing::{EntryDescription, ListingQuery};
 use cellfs_base::tasks;
-use cellfs_services::files::PathContents;
+use cellfs_files::PathContents;
 use hyper::{Response, StatusCode};
 use jpeg_decoder::{Decoder, PixelFormat};
 use jpeg_encoder::{ColorType, Encoder};

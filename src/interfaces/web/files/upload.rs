@@ -8,7 +8,7 @@ use std::io;
 use bytes::Bytes;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::tasks;
-use cellfs_services::files::{FilesError, GuestEntry, UploadSource};
+use cellfs_files::{FilesError, GuestEntry, UploadSource};
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use futures::future::BoxFuture;
 use hyper::body::Incoming;

@@ -1,8 +1,8 @@
 //! The page of one version or one entry: how each of its files differs from the state before.
 
 use cellfs_base::readable::format_count;
-use cellfs_services::history::commands::EntryCommand;
-use cellfs_services::history::entries::reports::{
+use cellfs_history::commands::EntryCommand;
+use cellfs_history::entries::reports::{
     FileChangeKind, FileChangeReport, HistoryEntry, HistoryEntryKind,
 };
 use hyper::StatusCode;

@@ -3,8 +3,8 @@
 use std::str::FromStr;
 
 use cellfs_base::readable::format_bytes;
-use cellfs_services::history::commands::DeletedFilesCommand;
-use cellfs_services::history::reports::RestorableFile;
+use cellfs_history::commands::DeletedFilesCommand;
+use cellfs_history::reports::RestorableFile;
 use maud::{Html, html};
 
 use super::{heading, name_other_path};

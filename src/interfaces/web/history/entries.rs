@@ -1,10 +1,8 @@
 //! The timeline of a directory, in which a burst of changes is one entry.
 
 use cellfs_base::access::AccessRights;
-use cellfs_services::history::commands::{EntriesCommand, HistoryScope};
-use cellfs_services::history::entries::reports::{
-    FileChangeReport, HistoryEntry, HistoryEntryKind,
-};
+use cellfs_history::commands::{EntriesCommand, HistoryScope};
+use cellfs_history::entries::reports::{FileChangeReport, HistoryEntry, HistoryEntryKind};
 use maud::{Html, html};
 
 use super::{PAGE_VERSIONS, TimelineRows, change_badge};

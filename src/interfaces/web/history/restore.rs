@@ -10,11 +10,9 @@ use bytes::Bytes;
 use cellfs_base::listing::ListingQuery;
 use cellfs_base::readable::format_count;
 use cellfs_base::tasks;
-use cellfs_services::files::{PathContents, StoredContent, UploadSource};
-use cellfs_services::history::commands::{
-    PreviewRestoreCommand, RestoreCommand, RestoreDeletedCommand,
-};
-use cellfs_services::history::reports::RestorePreview;
+use cellfs_files::{PathContents, StoredContent, UploadSource};
+use cellfs_history::commands::{PreviewRestoreCommand, RestoreCommand, RestoreDeletedCommand};
+use cellfs_history::reports::RestorePreview;
 use cellfs_volume::fs::by_path::{PathEdit, WriteAttributes};
 use futures::future::BoxFuture;
 use maud::html;

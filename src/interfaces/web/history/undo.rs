@@ -4,8 +4,8 @@
 //! `routes.rs` does not open it to tokens.
 
 use cellfs_base::readable::format_count;
-use cellfs_services::history::commands::UndoCommand;
-use cellfs_services::history::entries::reports::{FileChangeKind, FileChangeReport, UndoReport};
+use cellfs_history::commands::UndoCommand;
+use cellfs_history::entries::reports::{FileChangeKind, FileChangeReport, UndoReport};
 use maud::{Html, html};
 
 use super::entries::{render_origin, render_paths};

@@ -1,8 +1,8 @@
 //! Shows whether this machine may be switched off.
 
 use cellfs_base::readable::format_count;
-use cellfs_services::health::reports::{DepartureVerdict, NodeStatus, TrafficReport};
-use cellfs_services::replication::reports::PeerState;
+use cellfs_health::reports::{DepartureVerdict, NodeStatus, TrafficReport};
+use cellfs_replication::reports::PeerState;
 use maud::{Html, html};
 
 use crate::web::widgets::{PageIcon, icon, name, names, sentence};

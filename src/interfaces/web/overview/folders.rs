@@ -6,7 +6,7 @@ use std::time::Duration;
 use cellfs_base::id::VolumeName;
 use cellfs_base::readable::format_bytes;
 use cellfs_base::tasks;
-use cellfs_services::health::reports::NodeStatus;
+use cellfs_health::reports::NodeStatus;
 use maud::{Html, html};
 
 use crate::web::address::PageAddress;

@@ -2,7 +2,7 @@
 
 use std::f64::consts::{PI, TAU};
 
-use cellfs_services::health::reports::NodeStatus;
+use cellfs_health::reports::NodeStatus;
 use maud::{Html, html};
 
 use super::peer_state;

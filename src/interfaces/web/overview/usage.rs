@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use cellfs_base::sync::lock;
 use cellfs_base::{clock, jobs};
-use cellfs_services::blocking::Blocking;
-use cellfs_services::members::MemberService;
+use cellfs_cell::blocking::Blocking;
+use cellfs_cell::members::MemberService;
 
 const KEPT_MS: u64 = 3_600_000;
 /// The time between samples while nobody looks at the charts.
