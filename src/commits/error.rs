@@ -6,7 +6,7 @@ use cellfs_base::id::Oid;
 use cellfs_base::name::InvalidName;
 use cellfs_base::readable::format_bytes;
 use cellfs_control::failure::CommandError;
-use cellfs_model::history::HistoryError;
+use cellfs_past::HistoryError;
 use cellfs_storage::chunk::manifest::ManifestReadError;
 use cellfs_storage::chunk::store::ChunkError;
 use cellfs_storage::git::objects::ObjectError;
