@@ -98,7 +98,7 @@ impl ReceiverSession<'_> {
         } else {
             next.keep_blobs(view, stage, &large_files)?;
         }
-        next.stores.pusher_state = pusher_state;
+        next.evidence.pusher_state = pusher_state;
         let refs = &self.store.ref_table(view)?.stored;
         markers.push(refs.replace_all(PUSHED, Some(update.commit)));
         markers.push(refs.replace_all(PUSHED_STATE, pusher_state));
