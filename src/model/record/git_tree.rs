@@ -31,7 +31,7 @@ pub struct TreeEntry {
 }
 
 impl TreeEntry {
-    /// Returns an entry with a copy of `name`.
+    /// Returns the entry of the object `id`.
     pub fn new(mode: u32, name: impl Into<Vec<u8>>, id: Oid) -> Self {
         let name = name.into();
         Self { mode, name, id }

@@ -84,10 +84,9 @@ impl AdoptionService {
             mtime: clock::now_ns(),
         };
         let message = "adopt the work in a git repository";
-        Ok(
-            volume.repair_at(&command.git_dir, message, move |planner, state| {
-                planner.plan_adoption(state, &adopted)
-            })?,
-        )
+        let has_changed = volume.repair_at(&command.git_dir, message, move |planner, state| {
+            planner.plan_adoption(state, &adopted)
+        })?;
+        Ok(has_changed)
     }
 }
