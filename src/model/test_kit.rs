@@ -1,6 +1,6 @@
 //! Builds test histories from user operations, with arbitrary commit parents.
 
-#![allow(missing_docs, missing_debug_implementations, clippy::unwrap_used)]
+#![allow(missing_docs, missing_debug_implementations)]
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,8 @@
 //! The join decides for every file separately, and a volume provides only mechanisms: it delays commits, corrects
 //! merges and holds files back. The items at the root of this crate answer the questions that those mechanisms have.
 //! [`saves`] answers whether a rename continues a file, and [`trash`] whether it deletes one.
-//! `cellfs-volume` imports nothing from the other modules. A new kind of store is a row in [`stores::formats`].
+//! `cellfs-volume` imports nothing from the other modules.
+//! A new kind of store is a row in [`stores::formats`].
 //!
 //! No module here starts a thread, writes a file or talks to another node.
 

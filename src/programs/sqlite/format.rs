@@ -38,8 +38,8 @@ impl DatabaseHeader {
         self.has_magic() && self.0.get(18) == Some(&2)
     }
 
-    /// Returns whether programs may read the header with a [`CounterMask`](super::open::CounterMask). An extension that reserves bytes of each page
-    /// may keep a checksum there, and a write-ahead log has headers of its own.
+    /// Returns whether programs may read the header with a [`CounterMask`](crate::CounterMask). An extension that
+    /// reserves bytes of each page may keep a checksum there, and a write-ahead log has headers of its own.
     pub fn can_be_masked(&self) -> bool {
         self.has_magic() && !self.keeps_lock() && self.0.get(20) == Some(&0)
     }

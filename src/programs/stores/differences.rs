@@ -164,7 +164,8 @@ fn find_data(
 }
 
 /// Lists the stores whose data differs between two states, at their paths in `old`. Adds the changed files that a log would
-/// make a store, if a program writes such a file or its log, and sets the flag for those. `is_written` takes a directory and a name.
+/// make a store, if a program writes such a file or its log, and sets the flag for those.
+/// `is_written` takes a directory and a name.
 ///
 /// # Errors
 /// Fails if a state cannot be read.
