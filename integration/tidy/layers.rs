@@ -23,6 +23,23 @@ struct ImportLimit {
     allowed: &'static [&'static str],
 }
 
+/// The crates that `services` stands for in [`LIMITS`].
+const SERVICES: &[&str] = &[
+    "cell",
+    "content",
+    "replication",
+    "ordering",
+    "mirrors",
+    "files",
+    "backups",
+    "retention",
+    "handover",
+    "history",
+    "plain",
+    "health",
+    "wiring",
+];
+
 const ORDERS: &[ModuleOrder] = &[
     ModuleOrder {
         parent: "storage",
@@ -73,7 +90,7 @@ const ORDERS: &[ModuleOrder] = &[
         ],
     },
     ModuleOrder {
-        parent: "services",
+        parent: "cell",
         modules: &[
             "blocking",
             "lifecycle",
@@ -89,41 +106,12 @@ const ORDERS: &[ModuleOrder] = &[
             "limits",
             "inventory",
             "upkeep",
-            "copies",
-            "replication",
-            "ordering",
-            "levels",
-            "leaders",
-            "receipt",
-            "files",
-            "uploads",
-            "mirrors",
-            "backups",
-            "retention",
-            "volume_removal",
-            "handover",
-            "history",
-            "adoption",
-            "conversion",
-            "checkout",
-            "link_targets",
-            "space",
-            "health",
             "wiring",
         ],
     },
     ModuleOrder {
         parent: "interfaces",
-        modules: &[
-            "fuse",
-            "http",
-            "git",
-            "lfs",
-            "api",
-            "web",
-            "ssh",
-            "extraction",
-        ],
+        modules: &["fuse", "http", "git", "lfs", "api", "web", "ssh"],
     },
 ];
 
@@ -166,7 +154,7 @@ const LIMITS: &[ImportLimit] = &[
     limit("network::replicator", &["storage", "model::record"]),
     limit("network::transfer", &["storage", "network"]),
     limit("commits::journal", &["model::record"]),
-    limit("services::lifecycle", &["control"]),
+    limit("cell::lifecycle", &["control"]),
     limit(
         "interfaces::fuse",
         &[
@@ -218,7 +206,6 @@ const LIMITS: &[ImportLimit] = &[
             "interfaces::git",
             "interfaces::web",
             "interfaces::ssh",
-            "interfaces::extraction",
         ],
     ),
 ];
@@ -260,7 +247,10 @@ impl ModuleOrder {
 impl ImportLimit {
     fn check(&self, files: &[SourceFile], problems: &mut Vec<String>) {
         assert_module_exists(files, self.module);
-        let allowed = [&["base", self.module], self.allowed].concat();
+        let mut allowed = [&["base", self.module], self.allowed].concat();
+        if allowed.contains(&"services") {
+            allowed.extend(SERVICES);
+        }
         for file in files {
             if !is_within(&module_path(&file.path), self.module) {
                 continue;
@@ -344,11 +334,9 @@ fn use_trees_are_expanded() {
     assert_eq!(imports(text), ["a::b", "a::c::d", "a::c::e", "f::G::new"]);
 }
 
-/// Returns the module of a file, such as `storage::git`. The crates of the services count as one.
+/// Returns the module of a file, such as `storage::git`.
 fn module_path(file: &str) -> String {
-    file.replace("cell/", "services/")
-        .replace("services/replicas/", "services/")
-        .trim_start_matches("src/")
+    file.trim_start_matches("src/")
         .trim_end_matches("/lib.rs")
         .trim_end_matches(".rs")
         .replace('/', "::")
@@ -376,8 +364,6 @@ pub(super) fn absolute_imports(file: &SourceFile) -> Vec<String> {
     // The names of metrics and log targets begin like crates, and stand in quotes.
     code = code
         .replace("\"cellfs_", "\"")
-        .replace("cellfs_cell", "cellfs_services")
-        .replace("cellfs_replication", "cellfs_services")
         .replace("cellfs_", "crate::");
 
     let mut paths = imports(&code);

@@ -63,7 +63,8 @@ pub struct BackupReport {
 }
 
 impl BackupService {
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_blocking(self, |this, command: BackupsCommand| {
             this.change_and_list(&command)
         });
@@ -99,7 +100,8 @@ impl BackupService {
         Ok(self.report())
     }
 
-    pub(crate) fn report(&self) -> BackupReport {
+    /// Lists the backups.
+    pub fn report(&self) -> BackupReport {
         let period = self.options.backups.map(|period| period.as_secs());
         let records = self.state.shelf.records();
         let mut backups = Vec::new();

@@ -22,7 +22,7 @@ const DIR_NAME: &str = "former-cell";
 const SECOND_DISK_DIR: &str = ".former-cell";
 
 /// Lists the entries of a directory, as far as they can be read.
-pub(crate) fn list_sorted_paths(dir: &Path) -> Vec<PathBuf> {
+pub fn list_sorted_paths(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut paths = Vec::from_iter(entries.map(|entry| entry.path()));
     paths.sort();
@@ -69,7 +69,7 @@ pub(super) fn has_former_copy(state: &Path, id: &VolumeName) -> bool {
 
 /// Lists the places of each copy: its directory, and that of its large content on a second disk. If the first was
 /// removed, only the second is listed.
-pub(crate) fn list_former_copies(state: &Path) -> Vec<Vec<PathBuf>> {
+pub fn list_former_copies(state: &Path) -> Vec<Vec<PathBuf>> {
     let mut copies = BTreeMap::<_, Vec<PathBuf>>::new();
     for parent in [state.join(DIR_NAME), state.join(LINK).join(SECOND_DISK_DIR)] {
         for dir in list_sorted_paths(&parent) {

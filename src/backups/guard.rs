@@ -37,7 +37,7 @@ impl DeletionGuard for VolumeGuard {
 
 impl BackupService {
     /// Makes a volume's deletions wait for the backups, if this node keeps any.
-    pub(crate) fn attach(self: &Arc<Self>, volume: &Volume) {
+    pub fn attach(self: &Arc<Self>, volume: &Volume) {
         if self.options.backups.is_some() {
             let guard = VolumeGuard(Arc::downgrade(self), volume.name().clone());
             volume.store().set_deletion_guard(Box::new(guard));
@@ -66,7 +66,7 @@ impl BackupService {
     }
 
     /// Returns whether a whole volume may go now, and otherwise asks for a backup.
-    pub(crate) fn may_delete_volume(&self, volume: &Volume) -> bool {
+    pub fn may_delete_volume(&self, volume: &Volume) -> bool {
         let heads = volume.view().head_ids();
         let files = volume.large_files().retained_files();
         self.options.backups.is_none()

@@ -29,7 +29,7 @@ use cellfs_volume::Volume;
 use tokio::sync::Notify;
 
 use self::rules::RuleFinder;
-pub(crate) use self::schedule::longest_hold;
+pub use self::schedule::longest_hold;
 use self::schedule::{BackupNeed, BackupPace};
 use self::shelf::BackupShelf;
 use self::store::{BackupRecord, SavedVolume};
@@ -73,7 +73,7 @@ pub struct BackupService {
 cellfs_base::opaque_debug!(BackupService);
 
 /// The backups, and what waits for the next one.
-pub(crate) struct BackupState {
+pub struct BackupState {
     shelf: BackupShelf,
     /// The volumes in which a deletion waits, each with the large files that are to go.
     awaited: Mutex<BTreeMap<VolumeName, BTreeSet<Oid>>>,
@@ -84,9 +84,11 @@ pub(crate) struct BackupState {
     failure: Mutex<Option<String>>,
 }
 
+cellfs_base::opaque_debug!(BackupState);
+
 impl BackupState {
     /// Reads the backups in a state directory. They hold purges even if the node makes no more.
-    pub(crate) fn load(options: &NodeOptions) -> CommandResult<Self> {
+    pub fn load(options: &NodeOptions) -> CommandResult<Self> {
         let shelf = BackupShelf::load(&options.state)
             .map_err(|error| CommandError::failed(format!("cannot read the backups: {error}")))?;
         let last_ms = shelf.records().iter().map(|record| record.running_ms).max();
@@ -133,7 +135,8 @@ impl BackupService {
         )
     }
 
-    pub(crate) fn start(self: &Arc<Self>, jobs: &Jobs) {
+    /// Starts the jobs.
+    pub fn start(self: &Arc<Self>, jobs: &Jobs) {
         self.gossip_period();
         if self.options.backups.is_some() {
             jobs.spawn_for("backups", self, Self::run);
@@ -155,7 +158,7 @@ impl BackupService {
     }
 
     /// Returns whether a backup was made before a purge was finished here.
-    pub(crate) fn may_have_purged_content(&self, volume: &VolumeName, purge: Oid) -> bool {
+    pub fn may_have_purged_content(&self, volume: &VolumeName, purge: Oid) -> bool {
         self.state.shelf.records().iter().any(|record| {
             record.is_damaged
                 || record
@@ -166,12 +169,12 @@ impl BackupService {
     }
 
     /// Returns whether this node has set a copy of a volume aside, which no purge searches.
-    pub(crate) fn has_former_copy(&self, volume: &VolumeName) -> bool {
+    pub fn has_former_copy(&self, volume: &VolumeName) -> bool {
         former_copies::has_former_copy(&self.options.state, volume)
     }
 
     /// Returns for how long a member keeps backups, if it has or makes any.
-    pub(crate) fn period_of(&self, member: NodeId) -> Option<Duration> {
+    pub fn period_of(&self, member: NodeId) -> Option<Duration> {
         let peers = self.members.peers()?;
         let text = if member == self.members.id() {
             peers.own_state(BACKUPS_KEY)

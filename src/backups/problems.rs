@@ -7,7 +7,7 @@ use super::BackupService;
 
 impl BackupService {
     /// Returns what keeps the backups from protecting everything, in sentences.
-    pub(crate) fn list_problems(&self) -> Vec<String> {
+    pub fn list_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         if self.options.backups.is_none() {
             return problems;
@@ -47,7 +47,7 @@ impl BackupService {
     }
 
     /// Says that a deletion waits, for `cellfs status`.
-    pub(crate) fn describe_waiting(&self) -> Option<String> {
+    pub fn describe_waiting(&self) -> Option<String> {
         let awaited = Vec::from_iter(lock(&self.state.awaited).keys().cloned());
         let name = self.volumes.name_of(awaited.first()?);
         Some(format!(

@@ -228,7 +228,7 @@ impl RescueService {
     }
 
     /// Returns the warnings of `cellfs status` about a rescue.
-    pub(crate) fn list_warnings(&self) -> Vec<String> {
+    pub fn list_warnings(&self) -> Vec<String> {
         let mut warnings = self.describe_missing_rules();
         warnings.extend(describe_former_copies(&self.options.state));
         warnings

@@ -28,7 +28,7 @@ fn interval(period: Duration) -> Duration {
 }
 
 /// Returns how long after a purge the last backup with its content expires.
-pub(crate) fn longest_hold(period: Duration) -> Duration {
+pub fn longest_hold(period: Duration) -> Duration {
     period + interval(period)
 }
 

@@ -36,7 +36,7 @@ const ALONE_AFTER: Duration = Duration::from_secs(2);
 const INQUIRIES: Backoff = Backoff::from_secs(3, 60);
 
 /// Ends holds, and has earlier versions offered while the current ones cannot come.
-pub(crate) struct HoldReviewer {
+pub struct HoldReviewer {
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) keep: Arc<KeepService>,
@@ -45,6 +45,8 @@ pub(crate) struct HoldReviewer {
     pub(crate) transfers: TransferService,
     pub(crate) passes: Arc<PassTrigger>,
 }
+
+cellfs_base::opaque_debug!(HoldReviewer);
 
 /// Returns whether a hold can end, or has to begin, without a change of the connections.
 fn is_pending(volume: &Volume, content: &AwaitedContent) -> bool {
@@ -80,7 +82,7 @@ impl HoldReviewer {
 
     /// Lets the folders show what has arrived. Returns whether another review is needed even without
     /// a signal. Blocking.
-    pub(crate) fn review(&self, volume: &Arc<Volume>) -> VolumeResult<bool> {
+    pub fn review(&self, volume: &Arc<Volume>) -> VolumeResult<bool> {
         let awaited = volume.holds().awaited();
         let time_alone = self.passes.sources.time_alone(&self.members);
         let is_cut_off = time_alone.is_some_and(|time| time >= ALONE_AFTER);

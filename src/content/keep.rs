@@ -5,8 +5,8 @@
 //! `downloads` queues the copies that must wait their turn, out of the content that `lookup`
 //! and `old_versions` list. The placement's eviction removes unwanted content.
 
-pub(crate) mod contents;
-pub(crate) mod downloads;
+pub mod contents;
+pub mod downloads;
 pub mod local_copies;
 mod lookup;
 mod objects;
@@ -63,7 +63,8 @@ pub struct KeepService {
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) objects: Arc<ObjectService>,
     pub(crate) inventory: Arc<InventoryService>,
-    pub(crate) transfers: TransferService,
+    /// Moves the chunks of large files.
+    pub transfers: TransferService,
     /// The volumes whose large files need a scan.
     pub scans: Arc<ScanQueue>,
     pub(crate) passes: Arc<PassTrigger>,
@@ -223,7 +224,7 @@ impl KeepTables {
 
 impl KeepService {
     /// Returns a volume's retention state. The first call reads from disk.
-    pub(crate) fn keep_state(&self, v: &Volume) -> VolumeResult<Arc<Mutex<KeepState>>> {
+    pub fn keep_state(&self, v: &Volume) -> VolumeResult<Arc<Mutex<KeepState>>> {
         let mut all = lock(&self.state.volumes);
         if let Some(state) = all.get(v.name()) {
             return Ok(state.clone());

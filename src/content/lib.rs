@@ -5,7 +5,7 @@
 //! tells the folders whether awaited content can come, and `old_downloads` fetches missed versions.
 
 pub mod commands;
-pub(crate) mod holds;
+pub mod holds;
 pub mod keep;
 pub mod old_downloads;
 pub mod pass_trigger;

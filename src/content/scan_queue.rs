@@ -32,7 +32,7 @@ impl ScanQueue {
     }
 
     /// Returns whether a scan may yet find large files to download.
-    pub(crate) fn is_busy(&self) -> bool {
+    pub fn is_busy(&self) -> bool {
         let volumes = lock(&self.volumes);
         !volumes.is_empty() || self.is_scanning.load(Ordering::Relaxed)
     }

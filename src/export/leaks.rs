@@ -9,7 +9,6 @@ use cellfs_base::id::Oid;
 use cellfs_model::record::commit_graph::CommitGraph;
 use cellfs_model::record::{RecordResult, git_commit};
 use cellfs_programs::saves::names::is_temporary_name;
-use cellfs_programs::saves::names::is_temporary_name;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
 use super::commits::{ANONYMOUS_MESSAGE, rewrite};

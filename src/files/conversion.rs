@@ -115,7 +115,8 @@ fn check_room(volume: &Volume, bytes: u64) -> CommandResult<()> {
 }
 
 impl ConversionService {
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_with_progress(self, Self::convert);
     }
 

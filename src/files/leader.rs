@@ -155,7 +155,8 @@ impl Files {
         Ok(None)
     }
 
-    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+    /// Adds the handlers of the members' requests.
+    pub fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
         table.serve_streams(self, Self::serve_operation);
     }
 

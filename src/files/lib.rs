@@ -48,6 +48,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use cellfs_base::access::{AccessGrant, AccessRights};
+use cellfs_base::cid::Cid;
+use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
+use cellfs_base::id::VolumeName;
+use cellfs_base::path::VolumePath;
+use cellfs_base::thresholds::Thresholds;
+use cellfs_control::failure::CommandError;
+use cellfs_programs::trash::past::names_past;
+use cellfs_replication::levels::reports::LocateReport;
+use cellfs_volume::fs::by_path::PathStatus;
 use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -64,16 +74,6 @@ pub(crate) use self::store::FilesStore;
 use self::upload::UploadRoom;
 pub(crate) use self::upload::WRITEBACK_BYTES;
 pub use self::upload::{ReceivedBody, UploadSource};
-use cellfs_base::access::{AccessGrant, AccessRights};
-use cellfs_base::cid::Cid;
-use cellfs_base::consistency::{ConsistencyDemand, ConsistencyLevel};
-use cellfs_base::id::VolumeName;
-use cellfs_base::path::VolumePath;
-use cellfs_base::thresholds::Thresholds;
-use cellfs_control::failure::CommandError;
-use cellfs_programs::trash::past::names_past;
-use cellfs_replication::levels::reports::LocateReport;
-use cellfs_volume::fs::by_path::PathStatus;
 
 /// The longest that a write waits for the versions of other members before it is applied.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);

@@ -61,7 +61,7 @@ fn propose(
 
 impl LinkTargetService {
     /// Runs the job until the node stops.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         let mut settings = self.settings.watch();
         let mut waiting = HashMap::new();
         loop {

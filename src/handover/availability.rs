@@ -39,7 +39,7 @@ const REUSE_PER_LISTING: u32 = 10;
 const BATCH_SIZE: usize = 256;
 
 /// Searches for content with too few reachable copies.
-pub(crate) struct AvailabilityCheck {
+pub struct AvailabilityCheck {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
@@ -49,6 +49,8 @@ pub(crate) struct AvailabilityCheck {
     pub(crate) survivors: Arc<SurvivorFinder>,
     pub(crate) memory: Mutex<SearchMemory>,
 }
+
+cellfs_base::opaque_debug!(AvailabilityCheck);
 
 /// The outcome of a search in one volume.
 #[derive(Clone, Debug, Default)]
@@ -256,7 +258,7 @@ impl AvailabilityCheck {
     }
 
     /// Returns the reasons for the health that concern content, in all volumes of the cell.
-    pub(crate) async fn list_reasons(self: &Arc<Self>) -> CommandResult<Vec<HealthReason>> {
+    pub async fn list_reasons(self: &Arc<Self>) -> CommandResult<Vec<HealthReason>> {
         let mut foreign = self.roles.restricted_volumes();
         foreign.retain(|name| {
             self.volumes.get(name).is_none() && !self.roles.hosts_volume(self.members.id(), name)

@@ -54,7 +54,8 @@ pub struct CutOffCommand {
 command!(CutOffCommand, "placement cut-off" => Vec<String>);
 
 impl HandoverService {
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, |this, LeaveCommand { force }| async move {
             this.leaving.leave(force).await
         });

@@ -28,7 +28,7 @@ pub(crate) type MemberHoldings = Vec<(NodeId, Option<CopyHolding>)>;
 
 /// How a member finds out whether it has a piece of content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HoldingCheck {
+pub enum HoldingCheck {
     /// The member trusts its index.
     LookUp,
     /// The member reads its copy, and retains the copy if it is intact.
@@ -36,15 +36,17 @@ pub(crate) enum HoldingCheck {
 }
 
 /// Asks and answers which members have a piece of content.
-pub(crate) struct HoldingFinder {
+pub struct HoldingFinder {
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) objects: Arc<ObjectService>,
 }
 
+cellfs_base::opaque_debug!(HoldingFinder);
+
 /// Reads a copy, and retains the copy if it is complete and intact. Blocking.
-pub(crate) fn retain_if_intact(volume: &Volume, head: &Oid) -> bool {
+pub fn retain_if_intact(volume: &Volume, head: &Oid) -> bool {
     let is_complete = || own_holding(volume, head) != CopyHolding::Incomplete;
     if !is_complete() || !verify_copy(volume, head).unwrap_or(false) {
         return false;
@@ -54,7 +56,7 @@ pub(crate) fn retain_if_intact(volume: &Volume, head: &Oid) -> bool {
 }
 
 /// Returns whether a member has all of the content.
-pub(crate) fn is_held(answers: &MemberHoldings) -> bool {
+pub fn is_held(answers: &MemberHoldings) -> bool {
     answers
         .iter()
         .any(|(_, holding)| *holding > Some(CopyHolding::Incomplete))
@@ -135,7 +137,7 @@ impl HoldingFinder {
     }
 
     /// Asks members about content. Returns their answers for each piece of content.
-    pub(crate) async fn ask_members(
+    pub async fn ask_members(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
         contents: &[ContentName],

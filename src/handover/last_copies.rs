@@ -36,7 +36,7 @@ use super::wire::ContentName;
 const RETRIES: Backoff = Backoff::from_secs(2, 30);
 
 /// Retains cached copies after a member has gone.
-pub(crate) struct LastCopyGuard {
+pub struct LastCopyGuard {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
@@ -46,6 +46,8 @@ pub(crate) struct LastCopyGuard {
     /// Signalled when a member has left, is forgotten, or has joined.
     pub(crate) members_changed: Notify,
 }
+
+cellfs_base::opaque_debug!(LastCopyGuard);
 
 impl LastCopyGuard {
     /// Runs until the node stops.
@@ -151,7 +153,7 @@ impl LastCopyGuard {
     }
 
     /// Wakes the search if an event may mean that a member has gone or is back.
-    pub(crate) fn observe(&self, event: &PeerEvent) {
+    pub fn observe(&self, event: &PeerEvent) {
         if matches!(
             event,
             PeerEvent::Left { .. } | PeerEvent::Joined { .. } | PeerEvent::Lagged { .. }

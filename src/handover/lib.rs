@@ -5,14 +5,14 @@
 //!
 //! Invariant: a node that is going promises nothing, so two nodes cannot rely on each other.
 
-pub(crate) mod availability;
+pub mod availability;
 pub mod commands;
 pub mod forget;
-pub(crate) mod holdings;
+pub mod holdings;
 mod job;
 pub(crate) mod last_copies;
 pub mod leave;
-pub(crate) mod losses;
+pub mod losses;
 pub(crate) mod pass;
 pub mod reports;
 #[cfg(test)]
@@ -24,7 +24,7 @@ pub(crate) mod take;
 #[cfg(test)]
 mod tests;
 mod whole_versions;
-pub(crate) mod wire;
+pub mod wire;
 mod wiring;
 
 use std::sync::Arc;
@@ -49,28 +49,35 @@ use self::wire::{
 };
 
 /// The parts of a handover, on the side that goes and on the side that stays.
-pub(crate) struct HandoverService {
+pub struct HandoverService {
     pub(crate) members: Arc<MemberService>,
 
-    pub(crate) holdings: Arc<HoldingFinder>,
+    /// Asks how the members hold content.
+    pub holdings: Arc<HoldingFinder>,
     pub(crate) taker: Arc<ContentTaker>,
-    pub(crate) losses: Arc<LossFinder>,
-    pub(crate) last_copies: Arc<LastCopyGuard>,
-    pub(crate) availability: Arc<AvailabilityCheck>,
+    /// Finds what would be lost with a node.
+    pub losses: Arc<LossFinder>,
+    /// Protects the last copies after a departure.
+    pub last_copies: Arc<LastCopyGuard>,
+    /// Finds the content that no connected node has.
+    pub availability: Arc<AvailabilityCheck>,
     pub(crate) giver: Arc<ContentGiver>,
     pub(crate) leaving: Arc<LeaveService>,
     pub(crate) forgetting: Arc<forget::ForgetService>,
     pub(crate) ordering: Arc<OrderingService>,
 }
 
+cellfs_base::opaque_debug!(HandoverService);
+
 impl HandoverService {
     /// Starts the jobs that hand content over and that look for last copies.
-    pub(crate) fn start(&self, jobs: &Jobs) {
+    pub fn start(&self, jobs: &Jobs) {
         jobs.spawn_for("handover", &self.giver, ContentGiver::run);
         jobs.spawn_for("last-copies", &self.last_copies, LastCopyGuard::guard);
     }
 
-    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+    /// Adds the handlers of the members' requests.
+    pub fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
         table.serve(self, |this, peer, request: HoldingsRequest| async move {
             let verifies = request.verifies && this.members.may_write(peer);
             let list = move |this: &Arc<Self>| {

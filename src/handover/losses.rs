@@ -35,7 +35,7 @@ use super::wire::{ContentName, LossesRequest};
 const SOLE_COPIES_NAMED_MAX: usize = 20;
 
 /// Lists what only one member has.
-pub(crate) struct LossFinder {
+pub struct LossFinder {
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
@@ -43,6 +43,8 @@ pub(crate) struct LossFinder {
     pub(crate) holdings: Arc<HoldingFinder>,
     pub(crate) survivors: Arc<SurvivorFinder>,
 }
+
+cellfs_base::opaque_debug!(LossFinder);
 
 /// Names what never leaves a node. Blocking.
 fn describe_own_files(volume: &Volume, name: &VolumeName) -> Vec<String> {
@@ -286,7 +288,7 @@ impl LossFinder {
     }
 
     /// Lists what only this node has, apart from uncommitted writes. Disturbs no writer.
-    pub(crate) async fn list_sole_copies(self: &Arc<Self>) -> CommandResult<LossReport> {
+    pub async fn list_sole_copies(self: &Arc<Self>) -> CommandResult<LossReport> {
         let commits_writes = false;
         self.list_lost_items(self.members.id(), None, commits_writes)
             .await

@@ -26,20 +26,22 @@ pub(crate) const BATCH_MAX: usize = 1024;
 
 /// Identifies content to a member that may lack the manifest, or the entry for the SHA-256.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct ContentName {
+pub struct ContentName {
     pub(crate) sha256: [u8; 32],
     head: Option<[u8; 20]>,
 }
 
 impl ContentName {
-    pub(crate) fn of(item: &InventoryItem) -> Self {
+    /// Names an item of the inventory.
+    pub fn of(item: &InventoryItem) -> Self {
         Self {
             sha256: item.sha256.0,
             head: item.head.as_ref().map(oid_to_bytes),
         }
     }
 
-    pub(crate) fn head(&self) -> Option<Oid> {
+    /// Returns the head of the content's manifest, if the sender knows it.
+    pub fn head(&self) -> Option<Oid> {
         self.head.map(Oid::from)
     }
 }

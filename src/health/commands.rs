@@ -63,7 +63,8 @@ pub struct HealthCommand;
 command!(HealthCommand, "health" => HealthReport);
 
 impl HealthService {
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_blocking(self, |this, StatusCommand| Ok(this.current_status()));
         table.add(
             self,

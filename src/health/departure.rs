@@ -31,18 +31,21 @@ struct DepartureResult {
 }
 
 /// Finds what only this node has.
-pub(crate) struct DepartureCheck {
+pub struct DepartureCheck {
     losses: Arc<LossFinder>,
     running: Arc<tokio::sync::Mutex<()>>,
     last: Mutex<Option<DepartureResult>>,
 }
+
+cellfs_base::opaque_debug!(DepartureCheck);
 
 fn rest_after(check: Duration) -> Duration {
     (check * REST_FACTOR).min(REST_MAX).max(check)
 }
 
 impl DepartureCheck {
-    pub(crate) fn new(losses: Arc<LossFinder>) -> Arc<Self> {
+    /// Begins without a result.
+    pub fn new(losses: Arc<LossFinder>) -> Arc<Self> {
         Arc::new(Self {
             losses,
             running: Arc::default(),

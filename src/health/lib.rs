@@ -4,7 +4,7 @@
 //! and why they lack commits.
 
 pub mod commands;
-pub(crate) mod departure;
+pub mod departure;
 mod metrics;
 pub mod reports;
 mod status;

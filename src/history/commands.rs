@@ -254,7 +254,8 @@ pub struct CheckoutCommand(pub PathRequest);
 command!(CheckoutCommand, "checkout" => ConflictCheckout);
 
 impl HistoryService {
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, |this, command| async move {
             this.list_commits(command).await
         });

@@ -184,7 +184,7 @@ impl MirrorService {
     }
 
     /// Returns the state of all mirrors.
-    pub(crate) fn mirror_statuses(&self) -> Vec<MirrorStatus> {
+    pub fn mirror_statuses(&self) -> Vec<MirrorStatus> {
         let mirrors = self.configured_mirrors();
         mirrors
             .iter()
@@ -245,7 +245,7 @@ impl MirrorService {
     }
 
     /// Removes the mirror with an id or URL.
-    pub(crate) async fn remove_mirror(&self, name: SecretText) -> CommandResult<MirrorChange> {
+    pub async fn remove_mirror(&self, name: SecretText) -> CommandResult<MirrorChange> {
         self.store_mirror(&self.find_mirror(&name)?, None).await
     }
 
@@ -299,7 +299,8 @@ impl MirrorService {
         })
     }
 
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, |this, command| async move {
             this.add_mirror(command).await
         });

@@ -6,13 +6,13 @@
 
 pub mod address;
 pub mod commands;
-pub(crate) mod consent;
+pub mod consent;
 pub mod cut;
 pub mod drivers;
 mod forced;
 mod http_trace;
 mod lfs;
-pub(crate) mod positions;
+pub mod positions;
 pub mod remote;
 mod round;
 pub mod schedule;
@@ -54,7 +54,7 @@ use self::forced::ForcedPushDecision;
 use self::schedule::choose_workers;
 use self::tracking::ServerRecord;
 
-pub(crate) use self::task::run;
+pub use self::task::run;
 
 /// The most mirrors in a cell. A mirror takes up to two gossip keys.
 const MIRRORS_MAX: usize = 64;
@@ -108,13 +108,19 @@ impl MirrorSetting {
 
 /// A mirror without its credentials and the secret of its webhook.
 #[derive(Debug)]
-pub(crate) struct MirrorTerms {
-    pub(crate) volume: VolumeName,
-    pub(crate) url: String,
-    pub(crate) pull: bool,
-    pub(crate) push: bool,
-    pub(crate) branch: Option<String>,
-    pub(crate) interval_s: Option<u64>,
+pub struct MirrorTerms {
+    /// The mirrored volume.
+    pub volume: VolumeName,
+    /// The server's address.
+    pub url: String,
+    /// Whether the cell pulls from the server.
+    pub pull: bool,
+    /// Whether the cell pushes to the server.
+    pub push: bool,
+    /// The server's branch, if the setting names one.
+    pub branch: Option<String>,
+    /// The seconds between two rounds, if the setting names them.
+    pub interval_s: Option<u64>,
 }
 
 /// A setting that passed the checks.
@@ -235,7 +241,7 @@ impl MirrorService {
     }
 
     /// Lists the mirrors by their id and their URL without credentials, each with whether `node` has last changed it.
-    pub(crate) fn list_with_author(&self, node: NodeId) -> Vec<(String, String, bool)> {
+    pub fn list_with_author(&self, node: NodeId) -> Vec<(String, String, bool)> {
         let settings = self.settings.current();
         let describe = |mirror: ConfiguredMirror| {
             let key = mirror.key();
@@ -251,7 +257,7 @@ impl MirrorService {
     }
 
     /// Lists the mirrors without any secret.
-    pub(crate) fn list_terms(&self) -> Vec<MirrorTerms> {
+    pub fn list_terms(&self) -> Vec<MirrorTerms> {
         let describe = |mirror: ConfiguredMirror| MirrorTerms {
             volume: mirror.setting.volume,
             url: mirror.address.to_string(),
@@ -266,7 +272,8 @@ impl MirrorService {
             .collect()
     }
 
-    pub(crate) fn has_mirror(&self, volume: &VolumeName) -> bool {
+    /// Returns whether a volume has a mirror.
+    pub fn has_mirror(&self, volume: &VolumeName) -> bool {
         self.configured_mirrors()
             .iter()
             .any(|mirror| mirror.setting.volume == *volume)

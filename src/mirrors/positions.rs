@@ -56,7 +56,7 @@ pub(super) fn load(service: &MirrorService, mirror: &ConfiguredMirror) -> Option
 }
 
 /// Returns the position of each mirror of a volume.
-pub(crate) fn list(service: &MirrorService, volume: &VolumeName) -> Vec<MirrorPosition> {
+pub fn list(service: &MirrorService, volume: &VolumeName) -> Vec<MirrorPosition> {
     let members = service
         .members
         .peers()
@@ -83,7 +83,7 @@ pub(crate) fn list(service: &MirrorService, volume: &VolumeName) -> Vec<MirrorPo
 }
 
 /// Describes the mirrors that hold a cut back.
-pub(crate) fn report_holds(mirrors: &[MirrorPosition]) -> Vec<MirrorHold> {
+pub fn report_holds(mirrors: &[MirrorPosition]) -> Vec<MirrorHold> {
     let report = |mirror: &MirrorPosition| MirrorHold {
         id: mirror.id.clone(),
         url: mirror.url.clone(),
@@ -93,7 +93,7 @@ pub(crate) fn report_holds(mirrors: &[MirrorPosition]) -> Vec<MirrorHold> {
 }
 
 /// Says in words why old commits stay, if mirrors hold the cut back.
-pub(crate) fn describe_holds(mirrors: &[MirrorPosition]) -> Option<String> {
+pub fn describe_holds(mirrors: &[MirrorPosition]) -> Option<String> {
     let holds = report_holds(mirrors);
     let sentences: Vec<String> = holds.iter().map(MirrorHold::to_string).collect();
     (!sentences.is_empty()).then(|| sentences.join("; "))

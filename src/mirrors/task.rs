@@ -30,7 +30,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 const MESSAGE_CHARS_MAX: usize = 600;
 
 /// Keeps one task for each configured mirror until the node stops. The volumes must be open.
-pub(crate) async fn run(service: Arc<MirrorService>, jobs: Jobs) {
+pub async fn run(service: Arc<MirrorService>, jobs: Jobs) {
     let Some(peers) = service.members.peers() else {
         return;
     };

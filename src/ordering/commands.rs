@@ -49,7 +49,8 @@ pub struct OrderReport {
 }
 
 impl OrderingService {
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, |this, command: OrderCommand| async move {
             let mut warnings = this.change_order(command).await?;
             let mut is_answered = false;

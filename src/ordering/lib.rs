@@ -110,7 +110,8 @@ impl OrderingService {
         )
     }
 
-    pub(crate) fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
+    /// Adds the handlers of the members' requests.
+    pub fn serve_requests(self: &Arc<Self>, table: &mut RequestTable) {
         self.group.serve_requests(table);
         self.courier.serve_requests(table);
         table.serve(
@@ -232,7 +233,7 @@ impl OrderingService {
     }
 
     /// The job.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         let follow = async {
             let mut settings = self.settings.watch();
             loop {

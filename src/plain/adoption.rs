@@ -41,7 +41,7 @@ use cellfs_volume::Volume;
 use cellfs_volume::fs::own_trash::to_stored_path;
 
 /// Serves the requests of a running adoption.
-pub(crate) struct AdoptionService {
+pub struct AdoptionService {
     pub(crate) members: Arc<MemberService>,
     pub(crate) roles: Arc<RoleService>,
     pub(crate) volumes: Arc<VolumeService>,
@@ -52,6 +52,8 @@ pub(crate) struct AdoptionService {
     pub(crate) promises: Arc<PromiseService>,
     pub(crate) surveyor: Arc<ContentSurveyor>,
 }
+
+cellfs_base::opaque_debug!(AdoptionService);
 
 impl AdoptionService {
     /// Builds the service, without starting any job.

@@ -111,7 +111,7 @@ impl CheckoutService {
     }
 
     /// Returns the warnings for `cellfs status`.
-    pub(crate) fn list_failures(&self) -> Vec<String> {
+    pub fn list_failures(&self) -> Vec<String> {
         let mut failures = lock(&self.failures).clone();
         if self.options.checkout.is_some() {
             let fetches = self.replication.fetches();
@@ -125,7 +125,7 @@ impl CheckoutService {
     }
 
     /// Returns whether the node has a checkout that has never been complete. Blocking.
-    pub(crate) fn is_incomplete(&self) -> bool {
+    pub fn is_incomplete(&self) -> bool {
         let dir = self.options.checkout.as_ref();
         dir.is_some_and(|dir| !has_been_complete(dir))
     }

@@ -39,7 +39,7 @@ use self::directories::DirectoryIndex;
 const RELEASE_PAUSE: Duration = Duration::from_secs(10);
 
 /// See the module documentation.
-pub(crate) struct SpaceService {
+pub struct SpaceService {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) folders: Arc<dyn MountedFolders>,
@@ -47,6 +47,8 @@ pub(crate) struct SpaceService {
     pub(crate) backups: Arc<BackupService>,
     pub(crate) caches: SpaceCaches,
 }
+
+cellfs_base::opaque_debug!(SpaceService);
 
 /// What lets a repeated question cost only the changes since the last one.
 #[derive(Default)]
@@ -64,7 +66,7 @@ impl SpaceService {
     }
 
     /// Runs until the node stops.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         loop {
             tokio::time::sleep(RELEASE_PAUSE).await;
             if self.caches.contents.is_empty() && self.caches.directories.is_empty() {

@@ -296,7 +296,7 @@ fn describe_unsigned(volume: &Volume, head: &OrderedHead) -> HeadAnnouncement {
 
 impl ReplicationService {
     /// Stores the packs of commits that nobody has announced, as far as their parents are here. Blocking.
-    pub(crate) fn store_unannounced_packs(volume: &Volume, packs: &[(OrderedHead, bytes::Bytes)]) {
+    pub fn store_unannounced_packs(volume: &Volume, packs: &[(OrderedHead, bytes::Bytes)]) {
         for (head, pack) in packs {
             let head = describe_unsigned(volume, head);
             if let Err(error) = store_inline_pack(volume, pack.to_vec(), &head, FetchPurpose::Store)
@@ -307,7 +307,7 @@ impl ReplicationService {
     }
 
     /// Fetches commits that nobody has announced, without admitting them. Blocking.
-    pub(crate) fn fetch_unannounced(
+    pub fn fetch_unannounced(
         self: &Arc<Self>,
         volume: &Arc<Volume>,
         from: NodeId,

@@ -65,7 +65,8 @@ pub struct ReplicationService {
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) messages: Arc<MessageService>,
     pub(crate) transfers: TransferService,
-    pub(crate) scans: Arc<ScanQueue>,
+    /// The volumes whose large files need a scan.
+    pub scans: Arc<ScanQueue>,
     pub(crate) old_versions: Arc<OldVersionFetcher>,
     /// The way to the replicator.
     pub queue: mpsc::Sender<ReplicatorMessage>,

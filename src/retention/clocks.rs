@@ -141,7 +141,7 @@ impl ClockWatch {
     }
 
     /// Follows the measurements of handshakes. A new link clears the member's skew, until a skew is reported.
-    pub(crate) fn note_handshake(&self, event: &PeerEvent) {
+    pub fn note_handshake(&self, event: &PeerEvent) {
         match *event {
             PeerEvent::Up { node: peer, .. } => _ = lock(&self.skews).remove(&peer),
             PeerEvent::Skew {
@@ -164,7 +164,7 @@ impl ClockWatch {
     }
 
     /// Returns the warnings of `cellfs status` about clocks.
-    pub(crate) fn list_warnings(&self) -> Vec<String> {
+    pub fn list_warnings(&self) -> Vec<String> {
         let skews = lock(&self.skews).clone();
         let describe = |member: cellfs_network::peers::MemberInfo| {
             let seconds = *skews.get(&member.node)?;

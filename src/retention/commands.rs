@@ -135,7 +135,8 @@ fn check_history(policy: &RetentionPolicy, patterns: Option<&[String]>) -> Comma
 }
 
 impl RetentionService {
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, |this, command: RetentionCommand| async move {
             if command.change.is_some() {
                 this.volumes.make_room().await?;

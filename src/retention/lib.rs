@@ -21,7 +21,7 @@ pub(crate) mod presence;
 pub(crate) mod prune;
 pub mod purge;
 pub mod reports;
-pub(crate) mod survey;
+pub mod survey;
 #[cfg(test)]
 mod tests;
 pub mod volume_removal;
@@ -57,7 +57,8 @@ pub struct RetentionService {
     pub presence: Arc<PresenceTracker>,
     /// Notices wrong clocks.
     pub clocks: Arc<ClockWatch>,
-    pub(crate) surveyor: Arc<ContentSurveyor>,
+    /// Judges which large content has a reason to stay.
+    pub surveyor: Arc<ContentSurveyor>,
     pub(crate) expiry: Arc<ExpiryService>,
     pub(crate) inquiry: Arc<CutInquiry>,
     /// Deletes cut and purged objects.
@@ -72,7 +73,7 @@ cellfs_base::opaque_debug!(RetentionService);
 
 impl RetentionService {
     /// Starts the jobs of retention.
-    pub(crate) fn start(&self, jobs: &Jobs) {
+    pub fn start(&self, jobs: &Jobs) {
         jobs.spawn_for("expiry", &self.expiry, ExpiryService::run_passes);
         jobs.spawn_for(
             "cuts-and-purges",
@@ -88,7 +89,8 @@ impl RetentionService {
         jobs.spawn_for("clocks", &self.clocks, ClockWatch::watch);
     }
 
-    pub(crate) fn serve_requests(&self, table: &mut RequestTable) {
+    /// Adds the handlers of the members' requests.
+    pub fn serve_requests(&self, table: &mut RequestTable) {
         table.serve(&self.expiry, ExpiryService::find_needed);
         table.serve(&self.inquiry, CutInquiry::agree_to_cut);
         table.serve(&self.inquiry, CutInquiry::list_expired_commits);

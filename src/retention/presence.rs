@@ -143,7 +143,7 @@ impl PresenceTracker {
     }
 
     /// Records a meeting at once, because the member may be gone by the next observation.
-    pub(crate) fn observe(&self, event: &PeerEvent) {
+    pub fn observe(&self, event: &PeerEvent) {
         let store = &self.ledger;
         match event {
             PeerEvent::Up { node, .. } | PeerEvent::Alive { node } => {
@@ -157,7 +157,7 @@ impl PresenceTracker {
     }
 
     /// Gossips the last meetings with absent members.
-    pub(crate) fn gossip_meetings(&self) {
+    pub fn gossip_meetings(&self) {
         let mut meetings = self.ledger.lock().last_meetings();
         meetings.truncate(GOSSIPED_MEETINGS_MAX);
         let words = meetings

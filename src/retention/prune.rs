@@ -67,13 +67,13 @@ fn warn_of_unfinished_purges(volume: &Volume, removals: &HistoryRemovals) {
 
 impl RepositoryPruner {
     /// Wakes the task, because a volume has got a cut or a purge.
-    pub(crate) fn note_removals(&self) {
+    pub fn note_removals(&self) {
         self.state.has_removals.store(true, Ordering::Relaxed);
         self.state.removals_changed.notify_one();
     }
 
     /// Wakes the task after a change of the membership, because a revocation can make purges void.
-    pub(crate) fn observe(&self, event: &PeerEvent) {
+    pub fn observe(&self, event: &PeerEvent) {
         if matches!(event, PeerEvent::MembershipChanged)
             && self.state.has_removals.load(Ordering::Relaxed)
         {

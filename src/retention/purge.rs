@@ -3,7 +3,7 @@
 //! Threads: the runtime, with disk access on blocking threads.
 
 pub(crate) mod erase;
-pub(crate) mod holds;
+pub mod holds;
 pub mod progress;
 mod small_objects;
 pub(crate) mod wire;

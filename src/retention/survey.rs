@@ -30,41 +30,47 @@ use super::ledger::SaveUrgency;
 use super::presence::PresenceTracker;
 
 /// Judges which large content this node has a reason to keep.
-pub(crate) struct ContentSurveyor {
+pub struct ContentSurveyor {
     pub(crate) members: Arc<MemberService>,
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) objects: Arc<ObjectService>,
-    pub(crate) inventory: Arc<InventoryService>,
+    /// The kind of each piece of content.
+    pub inventory: Arc<InventoryService>,
     pub(crate) keep: Arc<KeepService>,
     pub(crate) promise_book: Arc<PromiseBook>,
     pub(crate) presence: Arc<PresenceTracker>,
 }
 
+cellfs_base::opaque_debug!(ContentSurveyor);
+
 /// The verdict on one piece of content.
 #[derive(Debug)]
-pub(crate) struct SurveyedContent {
-    pub(crate) kind: ContentKind,
+pub struct SurveyedContent {
+    /// The kind of the content.
+    pub kind: ContentKind,
     /// The manifests that claim the content's SHA-256.
-    pub(crate) heads: BTreeSet<Oid>,
+    pub heads: BTreeSet<Oid>,
     /// `None` if the content has expired.
     pub(crate) reason: Option<KeepReason>,
     /// Whether this node may store a part of the content.
     pub(crate) is_stored: bool,
     /// The last file to have the content, and the commit that took the content from the file.
-    pub(crate) file: Option<(FileId, Option<Stamp>)>,
-    pub(crate) deleted: Option<Arc<DeletedFile>>,
+    pub file: Option<(FileId, Option<Stamp>)>,
+    /// The deleted file that had the content.
+    pub deleted: Option<Arc<DeletedFile>>,
 }
 
 /// The verdicts on all large content of a volume.
 #[derive(Debug)]
-pub(crate) struct ContentSurvey {
+pub struct ContentSurvey {
     pub(crate) volume: VolumeName,
     pub(crate) view: View,
     pub(crate) decided_ms: u64,
     pub(crate) setting: Option<PolicySetting>,
     /// The policy of `setting`, if that policy applies to the volume.
     pub(crate) policy: Option<RetentionPolicy>,
-    pub(crate) contents: HashMap<Sha256, SurveyedContent>,
+    /// The verdict on each piece of content.
+    pub contents: HashMap<Sha256, SurveyedContent>,
     /// The expired content that this node stores and has promised to no member.
     pub(crate) deletable: Vec<Sha256>,
     /// The times of the uploads that no commit names yet.
@@ -93,7 +99,8 @@ impl ContentSurvey {
 
 /// The content that a survey judges.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum SurveyScope<'a> {
+pub enum SurveyScope<'a> {
+    /// All large content of the volume.
     All,
     /// May leave out the content of the view's large files, except the listed content. Such content always has a reason
     /// to stay, and a volume can have very much of it.
@@ -113,7 +120,7 @@ fn is_incomplete(volume: &Volume, index: &VersionIndex, file: FileId) -> VolumeR
 
 impl ContentSurveyor {
     /// Updates what `LargeFiles::has_expired` answers. Returns whether the volume has a policy.
-    pub(crate) fn refresh_expired(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
+    pub fn refresh_expired(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
         let survey = self.survey_if_needed(volume, &self.members.connected())?;
         Ok(survey.is_some_and(|survey| survey.policy.is_some()))
     }
@@ -172,7 +179,7 @@ impl ContentSurveyor {
     }
 
     /// Like [`Self::survey`], for the content in `scope`.
-    pub(crate) fn survey_part(
+    pub fn survey_part(
         &self,
         volume: &Arc<Volume>,
         setting: Option<PolicySetting>,

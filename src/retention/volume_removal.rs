@@ -131,7 +131,7 @@ impl VolumeContent {
 }
 
 /// Returns a warning for each removed volume that has changes which the removal had not seen. No other node gets those.
-pub(crate) fn describe_stranded_changes(volumes: &VolumeService) -> Vec<String> {
+pub fn describe_stranded_changes(volumes: &VolumeService) -> Vec<String> {
     let mut warnings = Vec::new();
     for volume in volumes.all() {
         let id = volume.name();
@@ -160,7 +160,7 @@ pub(crate) enum DeletedVolume {
 }
 
 /// See the module documentation.
-pub(crate) struct VolumeRemover {
+pub struct VolumeRemover {
     pub(crate) options: Arc<NodeOptions>,
     pub(crate) members: Arc<MemberService>,
     pub(crate) settings: Arc<SettingsService>,
@@ -180,6 +180,8 @@ pub(crate) struct VolumeRemover {
     pub(crate) origin: OnceLock<StateOrigin>,
 }
 
+cellfs_base::opaque_debug!(VolumeRemover);
+
 impl VolumeRemover {
     /// Builds the service, without starting any job.
     pub fn new(
@@ -197,7 +199,8 @@ impl VolumeRemover {
         )
     }
 
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add(self, Self::remove);
     }
 
@@ -490,7 +493,7 @@ impl VolumeRemover {
     }
 
     /// Runs until the node stops. The volumes on disk must be open.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         let mut settings = self.settings.watch();
         let mut is_announced = false;
         loop {

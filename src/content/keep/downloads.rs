@@ -37,7 +37,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(30);
 const RATE_PERIOD: Duration = Duration::from_secs(15);
 
 /// Returns whether a download lacks content and has a source.
-pub(crate) fn is_running(download: &FileDownloadStatus) -> bool {
+pub fn is_running(download: &FileDownloadStatus) -> bool {
     download.left > 0 && download.stuck.is_none()
 }
 

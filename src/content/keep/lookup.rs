@@ -68,7 +68,7 @@ impl KeepService {
     }
 
     /// Returns the file, the object or the old version with a SHA-256.
-    pub(crate) fn item_by_sha256(
+    pub fn item_by_sha256(
         &self,
         volume: &Arc<Volume>,
         sha256: [u8; 32],

@@ -67,10 +67,7 @@ impl KeepService {
     }
 
     /// Returns the SHA-256 of the old versions of files that this node's own rules do not keep.
-    pub(crate) fn list_unwanted_old_versions(
-        &self,
-        volume: &Volume,
-    ) -> VolumeResult<HashSet<[u8; 32]>> {
+    pub fn list_unwanted_old_versions(&self, volume: &Volume) -> VolumeResult<HashSet<[u8; 32]>> {
         if self.keeps_all(volume.name()) {
             return Ok(HashSet::new());
         }

@@ -16,7 +16,7 @@ use super::downloads::is_running;
 
 impl KeepService {
     /// Starts the downloads of versions of files, each with the previous version if there is one.
-    pub(crate) fn request_versions(
+    pub fn request_versions(
         &self,
         volume: &Volume,
         versions: Vec<(Oid, Option<Oid>)>,

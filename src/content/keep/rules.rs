@@ -43,7 +43,7 @@ pub struct PinRules {
 
 /// Why a file is or is not retained locally.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum KeepRuleReason {
+pub enum KeepRuleReason {
     /// A rule pins the given path.
     Pin(Vec<u8>),
     /// A rule excludes the given path.
@@ -70,7 +70,7 @@ impl KeepRuleReason {
     }
 
     /// Returns whether the file is retained while it has no number of copies.
-    pub(crate) fn is_kept(&self) -> bool {
+    pub fn is_kept(&self) -> bool {
         self.stance() == KeepStance::Keeps || *self == Self::Keep(KeepPolicy::Share)
     }
 }

@@ -233,7 +233,7 @@ impl KeepService {
 
     /// Returns the rule of this node that decides about the file at `path`. The answer
     /// ignores the layout.
-    pub(crate) fn evaluate_keep_rules(
+    pub fn evaluate_keep_rules(
         &self,
         v: &Volume,
         path: &[u8],

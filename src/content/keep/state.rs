@@ -85,7 +85,7 @@ pub(super) struct KeepPlan {
 
 /// The retention rules and decisions for a volume.
 #[derive(Debug, Default)]
-pub(crate) struct KeepState {
+pub struct KeepState {
     pub(crate) rules: PinRules,
     pub(crate) basis: KeepBasis,
     files: BTreeMap<FileId, TrackedFile>,
@@ -119,7 +119,7 @@ impl KeepState {
     }
 
     /// Returns the versions of the wanted files in the view.
-    pub(crate) fn wanted(&self) -> HashSet<Oid> {
+    pub fn wanted(&self) -> HashSet<Oid> {
         let all = self.files.values().filter(|file| file.is_wanted);
         all.flat_map(|file| file.heads.iter().copied()).collect()
     }
@@ -148,7 +148,7 @@ impl KeepState {
     }
 
     /// Returns whether every large file of the volume is wanted, regardless of path.
-    pub(crate) fn wants_all(&self) -> bool {
+    pub fn wants_all(&self) -> bool {
         self.basis.wants_by_default() && self.rules.is_empty() && !self.is_placed
     }
 

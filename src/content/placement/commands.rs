@@ -194,7 +194,7 @@ impl PlacementService {
     }
 
     /// Returns the manifest head of the large file at a path. Blocking.
-    pub(crate) fn large_file_at(&self, volume: &Volume, path: &VolumePath) -> Option<Oid> {
+    pub fn large_file_at(&self, volume: &Volume, path: &VolumePath) -> Option<Oid> {
         let view = volume.view();
         let tip = history_tip(&view);
         let snapshot = self.volumes.history(volume).current_snapshot(&tip);

@@ -109,7 +109,7 @@ impl PlacementService {
     }
 
     /// Reads the members' latest claims without waiting for gossip.
-    pub(crate) async fn refresh_claims(self: &Arc<Self>) {
+    pub async fn refresh_claims(self: &Arc<Self>) {
         if self.passes.is_active() {
             let both = futures::future::join(
                 self.read_member_claims(ClaimSources::All),

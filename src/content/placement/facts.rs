@@ -285,7 +285,7 @@ impl PlacementService {
     }
 
     /// Returns whether this node is to keep an item, or `None` if the item has no number.
-    pub(crate) fn owns_item(&self, volume: &Volume, item: Option<&StoredItem>) -> Option<bool> {
+    pub fn owns_item(&self, volume: &Volume, item: Option<&StoredItem>) -> Option<bool> {
         let item = item.filter(|item| item.copies.is_some())?;
         let mut assignment = ItemAssignment::Others(None);
         // The layout takes time, and a rule of this node outranks it.

@@ -414,11 +414,7 @@ impl PlacementService {
     }
 
     /// Returns the owners of a version of a large file, or `None` if it has no number of copies.
-    pub(crate) fn placement_of(
-        &self,
-        volume: &Volume,
-        head: &Oid,
-    ) -> CommandResult<Option<SlotReport>> {
+    pub fn placement_of(&self, volume: &Volume, head: &Oid) -> CommandResult<Option<SlotReport>> {
         let item = self.keep.item_by_head(volume, head)?;
         let item = item.filter(|item| item.copies.is_some());
         item.map(|item| self.slot_report(volume, &item)).transpose()

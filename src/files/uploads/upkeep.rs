@@ -308,7 +308,7 @@ impl UploadService {
 
     /// Drops the purged drafts of a volume, and lets the spared ones hold their purges. Returns the purges for which that
     /// is not possible just now. Blocking.
-    pub(crate) fn drop_purged(&self, volume: &Volume) -> Vec<Oid> {
+    pub fn drop_purged(&self, volume: &Volume) -> Vec<Oid> {
         let mut pending = Vec::new();
         for file in self.list_files() {
             let is_in_volume = file.summary().place.volume == *volume.name();
@@ -338,7 +338,7 @@ impl UploadService {
     }
 
     /// Lists the first uploads, for `cellfs status`.
-    pub(crate) fn list_uploads(&self) -> Vec<UploadStatus> {
+    pub fn list_uploads(&self) -> Vec<UploadStatus> {
         let describe = |file: Arc<SharedFile>| {
             let summary = file.summary();
             let draft = summary.draft.as_ref()?;
@@ -357,12 +357,12 @@ impl UploadService {
     }
 
     /// Names the unfinished uploads that were discarded lately, for `cellfs status`.
-    pub(crate) fn describe_discarded(&self) -> Vec<String> {
+    pub fn describe_discarded(&self) -> Vec<String> {
         self.state.discarded.list()
     }
 
     /// Returns the token of an upload at or below a place.
-    pub(crate) fn find_uploader(&self, top: &UploadPlace) -> Option<String> {
+    pub fn find_uploader(&self, top: &UploadPlace) -> Option<String> {
         self.list_files().iter().find_map(|file| {
             let summary = file.summary();
             let is_there = summary.draft.is_some() && summary.place.starts_with(top);

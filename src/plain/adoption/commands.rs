@@ -248,7 +248,8 @@ pub struct RivalStoresCommand {
 command!(RivalStoresCommand, "adopt rival-stores" => Vec<StoreIdentity>, NO_TIMEOUT);
 
 impl AdoptionService {
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_with_progress(self, |this, command: CatchUpCommand, _| async move {
             this.catch_up(&command.folder).await
         });

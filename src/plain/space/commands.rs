@@ -41,7 +41,8 @@ pub struct RemoveSetAsideCommand {
 command!(RemoveSetAsideCommand, "remove-set-aside" => SetAsideRemoval, NO_TIMEOUT);
 
 impl SpaceService {
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_blocking(self, |this, SpaceCommand| Ok(this.report()));
         table.add_blocking(self, Self::list_directory_sizes);
         table.add_blocking(self, |this, command: RemoveSetAsideCommand| {

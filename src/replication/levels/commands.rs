@@ -69,7 +69,8 @@ pub struct StatPathCommand(pub PathRequest);
 command!(StatPathCommand, "stat-path" => PathFacts);
 
 impl LevelService {
-    pub(crate) fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
+    /// Adds the handlers of the commands.
+    pub fn serve_commands(self: &Arc<Self>, table: &mut CommandTable) {
         table.add_with_progress(self, |this, command: SyncCommand, progress| async move {
             this.sync_volume(command, &progress).await
         });

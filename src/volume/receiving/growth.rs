@@ -14,7 +14,6 @@ use cellfs_base::id::Oid;
 use cellfs_model::merge::similarity::is_text;
 use cellfs_model::merge::visible::VisibleEntry;
 use cellfs_model::record::model::FileKind;
-use cellfs_programs::needs_new_inode;
 use cellfs_storage::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 
