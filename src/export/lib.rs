@@ -31,14 +31,6 @@ use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use self::commits::{CommitExporter, ExportSource};
-pub use self::differences::rules_explain;
-pub use self::filter::{CloneFilter, IgnoredNames};
-pub use self::generated::{is_wholly_generated, merge_attribute_files};
-pub use self::index::ExportStatus;
-use self::index::{ExportIndex, ExportedCommit};
-use self::reachable::ReachableObjects;
-pub use self::unpublished::{LeakVerdict, ServedCommits};
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
 use cellfs_commits::VolumeResult;
@@ -54,6 +46,15 @@ use cellfs_storage::git::objects::{
     GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore, RedactedStore,
 };
 use cellfs_storage::git::repo::BareRepo;
+
+use self::commits::{CommitExporter, ExportSource};
+pub use self::differences::rules_explain;
+pub use self::filter::{CloneFilter, IgnoredNames};
+pub use self::generated::{is_wholly_generated, merge_attribute_files};
+pub use self::index::ExportStatus;
+use self::index::{ExportIndex, ExportedCommit};
+use self::reachable::ReachableObjects;
+pub use self::unpublished::{LeakVerdict, ServedCommits};
 
 /// The message of a commit that changes no file and makes the export decide every path afresh.
 /// Other folder commits have one line of file names, and no file name contains a slash.

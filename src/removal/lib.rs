@@ -27,17 +27,6 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-pub use self::cut::{CutPlan, HistoryRule, HistoryUsage};
-pub use self::local_history::LocalHistoryPlan;
-pub use self::mirrored::MirrorPosition;
-pub use self::prune::{ContentUsage, RunningPrune, UsedContent};
-pub use self::purge::places::is_within;
-pub use self::purge::{PurgePlan, PurgeSelection, PurgedVersion};
-pub use self::receive::ReceivedRemovals;
-pub use self::rescue::FORMER_COPY_WARNING;
-pub use self::select::logs_of;
-pub use self::unfinished::{RemovalWriter, UnfinishedFile, WrittenContent};
-pub use self::void::{PurgeAuthors, fingerprint_note};
 use cellfs_base::id::Oid;
 use cellfs_base::local_wait;
 use cellfs_base::state_text;
@@ -54,6 +43,18 @@ use cellfs_storage::chunk::{Sha256, manifest, pointer};
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use cellfs_storage::git::repo::BareRepo;
 use tokio::sync::Notify;
+
+pub use self::cut::{CutPlan, HistoryRule, HistoryUsage};
+pub use self::local_history::LocalHistoryPlan;
+pub use self::mirrored::MirrorPosition;
+pub use self::prune::{ContentUsage, RunningPrune, UsedContent};
+pub use self::purge::places::is_within;
+pub use self::purge::{PurgePlan, PurgeSelection, PurgedVersion};
+pub use self::receive::ReceivedRemovals;
+pub use self::rescue::FORMER_COPY_WARNING;
+pub use self::select::logs_of;
+pub use self::unfinished::{RemovalWriter, UnfinishedFile, WrittenContent};
+pub use self::void::{PurgeAuthors, fingerprint_note};
 
 /// The notes that this node has pruned for.
 const PRUNED_FILE: &str = "pruned";
