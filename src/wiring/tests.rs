@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use cellfs_base::jobs::{self, JobState};
+use cellfs_control::failure::CommandResult;
+use cellfs_handover::commands::LeaveCommand;
 use cellfs_network::test_kit::wait_until;
 use tokio::sync::Semaphore;
 
@@ -78,10 +80,15 @@ async fn the_worst_reason_comes_first() {
     assert_eq!((color, codes.join(" ").as_str()), (2, "writes-fail paused"));
 }
 
+async fn leave(services: &TestServices, force: bool) -> CommandResult<()> {
+    let commands = Arc::new(services.command_table());
+    commands.call(LeaveCommand { force }).await
+}
+
 #[tokio::test]
 async fn the_last_member_stays_and_keeps_taking_writes() {
     let services = TestServices::new().await;
-    let refusal = services.handover.leaving.leave(false).await.unwrap_err();
+    let refusal = leave(&services, false).await.unwrap_err();
     assert!(refusal.hint.unwrap().contains("--force"));
     assert!(services.cell.members.takes_writes() && !services.cell.roles.is_going());
     assert!(!services.cell.stop.is_cancelled());
@@ -90,14 +97,15 @@ async fn the_last_member_stays_and_keeps_taking_writes() {
 #[tokio::test]
 async fn a_forced_leave_refuses_writes_and_stops_the_node() {
     let services = TestServices::new().await;
-    services.handover.leaving.leave(true).await.unwrap();
+    leave(&services, true).await.unwrap();
     assert!(!services.cell.members.takes_writes() && services.cell.stop.is_cancelled());
 }
 
 #[tokio::test]
 async fn a_start_removes_the_exports_that_clients_have_left() {
     let services = TestServices::new().await;
-    let dir = services.history.create_scratch_dir().unwrap();
+    let dir = services.cell.options.state.join("tmp/export");
+    std::fs::create_dir_all(&dir).unwrap();
     std::fs::write(dir.join("old version"), "secret").unwrap();
     services.history.clear_scratch();
     assert!(!dir.exists());
