@@ -130,25 +130,25 @@ impl LocalCell {
         let from = &self.nodes[from];
         let to = &self.nodes[to];
         let view = to.view();
-        let repo = to.repo();
+        let repo = &to.repo;
         let offered = from.view().heads;
         let new = offered
             .iter()
             .filter(|offer| !view.contains(&[offer.stamp.dot()]));
         let want: Vec<Oid> = new.map(|head| head.id).collect();
-        let src = RecordStore::new(&**from.repo(), from.cache());
+        let src = RecordStore::new(&*from.repo, from.cache());
         let wanted = offered.iter().filter(|head| want.contains(&head.id));
         let values = wanted.flat_map(|head| head.state.ref_values(src).expect("the refs"));
         let roots: Vec<Oid> = values.chain(want.iter().copied()).collect();
-        let withheld = from.remover().withheld_blobs().expect("the purges");
+        let withheld = from.remover.withheld_blobs().expect("the purges");
         let mut requests = vec![HaveSet::new(heads(to), view.seen())];
-        if !to.removals().expect("the removals").is_empty() {
+        if !to.remover.removals().expect("the removals").is_empty() {
             requests.extend([HaveSet::new(heads(to), Vec::new()), HaveSet::default()]);
         }
         let mut outcome = Ok(());
         let is_missing = want.iter().any(|id| !repo.has(id).expect("readable"));
         for have in requests.iter().filter(|_| is_missing) {
-            let held = &**from.repo();
+            let held = &*from.repo;
             let mut pack = Vec::new();
             let is_withheld = |id: &Oid| withheld.contains(id);
             exchange::list_missing(held, from.cache(), &want, have, &is_withheld)
@@ -156,7 +156,7 @@ impl LocalCell {
                 .map_err(|error| format!("cannot send: {error}"))?;
             let received = incoming::receive(repo, pack.as_slice()).expect("received");
             let removals = match to
-                .remover()
+                .remover
                 .screen_heads(&received.layered_over(&**repo), &want)
             {
                 Err(error @ VolumeError::Records(_)) => {
@@ -359,7 +359,7 @@ impl LocalCell {
         }
         let tip = volume.publish_main().expect("published")?;
         let has = |id: &Oid| self.objects.has(id).expect("memory");
-        for (id, object) in missing_objects(&**volume.repo(), vec![tip], has) {
+        for (id, object) in missing_objects(&*volume.repo, vec![tip], has) {
             self.objects.insert(id, object);
         }
         Some(tip)
@@ -386,7 +386,7 @@ impl LocalCell {
         let old = if shown.branch == name {
             shown.value
         } else {
-            self.nodes[node].repo().get_ref(name)
+            self.nodes[node].repo.get_ref(name)
         };
         RequestedRefUpdate {
             name: name.to_owned(),
@@ -401,7 +401,7 @@ impl LocalCell {
         updates: Vec<RequestedRefUpdate>,
         atomic: bool,
     ) -> Vec<RefVerdict> {
-        let repo = self.nodes[node].repo();
+        let repo = &self.nodes[node].repo;
         let tips = updates.iter().filter_map(|update| update.new).collect();
         repo.flush(missing_objects(&self.objects, tips, |id| {
             repo.has(id).expect("readable")

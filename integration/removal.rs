@@ -126,7 +126,7 @@ impl RemovalRun {
     /// Records a new line. A purge that the node does not know yet may remove it, unless it begins a file.
     fn add_line(&mut self, node: usize, path: &str) {
         let line = self.new_line();
-        let removals = self.cell.nodes[node].removals().expect("removals");
+        let removals = self.cell.nodes[node].remover.removals().expect("removals");
         let is_known = |dot: &Dot| {
             removals
                 .purges
@@ -233,7 +233,7 @@ impl RemovalRun {
         }
         let read = |id| {
             volume
-                .repo()
+                .repo
                 .get(id, ObjectKind::Blob)
                 .expect("a listed version")
         };
@@ -250,8 +250,12 @@ impl RemovalRun {
         );
         assert!(volume.commit_purge(selection, plan).expect("purged"));
         assert_eq!(self.cell.folder_files(node).get(SECRET), None);
-        self.purges
-            .push(volume.removals().expect("removals").purges[0].0.stamp.dot());
+        self.purges.push(
+            volume.remover.removals().expect("removals").purges[0]
+                .0
+                .stamp
+                .dot(),
+        );
         let edits = &self.lines.exposed - &self.lines.first_versions;
         self.lines.required = &self.lines.required - &(&edits | &purged);
         self.lines.purged.extend(purged);
@@ -265,7 +269,7 @@ impl RemovalRun {
             return;
         }
         self.note(node, "prune");
-        let mut removals = volume.removals().expect("removals");
+        let mut removals = volume.remover.removals().expect("removals");
         let objects = Arc::make_mut(&mut Arc::make_mut(&mut removals).objects);
         let view = volume.view();
         match self.mutant {
@@ -296,13 +300,13 @@ impl RemovalRun {
     fn use_clone(&mut self, node: usize) {
         self.prune(node);
         let volume = self.cell.nodes[node].clone();
-        if !volume.remover().has_applied_purges() {
+        if !volume.remover.has_applied_purges() {
             return;
         }
         let Some(base) = self
             .clone
             .take()
-            .filter(|id| volume.repo().has(id).expect("readable"))
+            .filter(|id| volume.repo.has(id).expect("readable"))
         else {
             self.note(node, "clone");
             self.clone = self.cell.pull(node, None);
@@ -411,7 +415,7 @@ impl RemovalRun {
     }
 
     fn check_repository(&self, node: usize, tip: Option<Oid>) {
-        let repo = self.cell.nodes[node].repo();
+        let repo = &self.cell.nodes[node].repo;
         git::fsck(repo.path());
         let all = git::try_git(repo.path(), &["cat-file", "--batch-all-objects", "--batch"]);
         let stored: HashSet<String> = lines_of(&String::from_utf8_lossy(&all.stdout)).collect();
@@ -537,8 +541,8 @@ fn a_pruned_node_serves_a_new_node_after_a_push_has_crossed_a_second_cut() {
     run.cell.spread(1);
     run.prune(0);
     let parent = run.cell.read_commit(base).parents[0];
-    assert!(!run.cell.nodes[0].repo().has(&parent).expect("readable"));
-    assert!(run.cell.nodes[1].repo().has(&parent).expect("readable"));
+    assert!(!run.cell.nodes[0].repo.has(&parent).expect("readable"));
+    assert!(run.cell.nodes[1].repo.has(&parent).expect("readable"));
 
     // The second cut drops the commit on which a concurrent push builds.
     write_and_cut(&mut run, 1, ["c", "d"]);

@@ -213,7 +213,7 @@ impl RecoveryCache {
             let shown = workload::shown(&workload::mount(&v))
                 .map_err(|e| format!("it cannot be read: {e}"))?;
             check_large_files(&v)?;
-            let refs = v.repo().refs().map_err(|e| e.to_string())?;
+            let refs = v.repo.refs().map_err(|e| e.to_string())?;
             v.stop().map_err(|e| format!("it does not stop: {e}"))?;
             drop(v);
             // Reopen: a second recovery must change nothing.
@@ -257,7 +257,7 @@ impl RecoveryCache {
 /// Fails unless each version that the volume claims to have is whole.
 fn check_large_files(volume: &cellfs_volume::Volume) -> Result<(), String> {
     use cellfs_storage::git::objects::ObjectStore;
-    let large = volume.large_files();
+    let large = &volume.large;
     if !large.has_chunks() {
         return Ok(());
     }
@@ -266,7 +266,7 @@ fn check_large_files(volume: &cellfs_volume::Volume) -> Result<(), String> {
         return Err(format!("the chunk store is damaged: {scrub:?}"));
     }
     // A version is retained before its commit stores its manifest.
-    let is_committed = |head: &_| volume.repo().has(head).unwrap_or(true);
+    let is_committed = |head: &_| volume.repo.has(head).unwrap_or(true);
     let mut heads = large.retained_files().into_iter().filter(is_committed);
     heads
         .find(|head| !large.is_complete(head).unwrap_or(false))

@@ -70,7 +70,7 @@ fn patch(base: &Path) {
 
     let [from, to] = [&old, &new]
         .map(|content| cut::chunk_bytes_into(content, &mut |_, _| Ok(())).expect("chunked"));
-    let store = run.v.large_files().chunks().expect("opened");
+    let store = run.v.large.chunks().expect("opened");
     let mut take = || {
         assert!(
             store
@@ -79,7 +79,7 @@ fn patch(base: &Path) {
         );
     };
     run.v
-        .large_files()
+        .large
         .unless_container_is_open(&from.sha256, &mut take);
     let mut rest = &new[..];
     for (index, chunk) in (0..).zip(&to.chunks) {

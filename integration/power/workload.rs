@@ -79,7 +79,7 @@ pub(crate) fn shown(f: &VolumeFs) -> Result<BTreeMap<String, Option<Vec<u8>>>, S
     while let Some((path, dir)) = queue.pop() {
         for e in f.list(dir).map_err(text)? {
             let here = format!("{path}{}", e.name);
-            let found = f.lookup_entry(dir, &e).map_err(text)?;
+            let found = f.lookup(dir, e.name.as_bytes()).map_err(text)?;
             let s = found.ok_or_else(|| format!("{here} is listed and not there"))?;
             let bytes = match s.kind {
                 FileKind::Dir => {
@@ -386,15 +386,15 @@ pub(super) fn pull(from: &Volume, to: &Volume) {
     let ids = |v: &Volume| -> Vec<Oid> { v.view().heads.iter().map(|h| h.id).collect() };
     let want = ids(from);
     let mut stream = Vec::new();
-    incoming::send(&**from.repo(), &want, &ids(to), &mut stream).expect("sent");
+    incoming::send(&*from.repo, &want, &ids(to), &mut stream).expect("sent");
     if stream.get(8..12) != Some(&[0; 4]) {
-        let came = incoming::receive(to.repo(), stream.as_slice()).expect("received");
+        let came = incoming::receive(&to.repo, stream.as_slice()).expect("received");
         let held_lasts = || {
-            to.store()
-                .sync(to.store().last())
+            to.store
+                .sync(to.store.last())
                 .map_err(std::io::Error::other)
         };
-        came.admit(to.repo(), &want, held_lasts).expect("complete");
+        came.admit(&to.repo, &want, held_lasts).expect("complete");
     }
     to.admit(want).expect("admitted");
 }
@@ -693,7 +693,7 @@ fn push(r: &WorkloadRun) {
         let commit = line(git(&client, &["commit-tree", "-m", "pushed", &tree], b""));
         let ids = format!("{commit}\n{tree}\n{blob}\n");
         let pack = git(&client, &["pack-objects", "--stdout", "-q"], ids.as_bytes());
-        let repo = r.v.repo().path().to_owned();
+        let repo = r.v.repo.path().to_owned();
         git(&repo, &["index-pack", "--stdin", "--strict"], &pack);
         let name = format!("refs/heads/pushed-{n}");
         let update = RequestedRefUpdate {
@@ -727,7 +727,7 @@ fn second(base: &Path) {
 /// Deletes a ref by a push, before the run's first commit.
 fn push_ref_deletion(r: &WorkloadRun) {
     let name = ":refs/heads/pushed-0";
-    let at = r.v.repo().get_ref(&name[1..]);
+    let at = r.v.repo.get_ref(&name[1..]);
     let update = RequestedRefUpdate {
         name: name[1..].to_owned(),
         old: at,
@@ -743,8 +743,8 @@ fn push_ref_deletion(r: &WorkloadRun) {
 /// Repacks the repository.
 fn third(base: &Path) {
     let r = WorkloadRun::start(base);
-    cellfs_storage::git::repack::repack(r.v.repo()).expect("rolled up");
-    r.v.repo().refresh();
+    cellfs_storage::git::repack::repack(&r.v.repo).expect("rolled up");
+    r.v.repo.refresh();
     r.put("third", b"third", true);
     r.v.stop().expect("stopped");
 }
@@ -754,7 +754,7 @@ fn fourth(base: &Path) {
     let r = WorkloadRun::start(base);
     let prune = || {
         let pruned = r.v.prune(
-            r.v.removals().expect("the removals"),
+            r.v.remover.removals().expect("the removals"),
             Arc::new(Vec::new),
             &LocalHistoryPlan::default(),
         );

@@ -39,7 +39,7 @@ impl LocalCell {
         self.sync();
         self.restart();
         let of = |node: usize| -> Vec<(String, Oid)> {
-            let all = visible_refs(self.nodes[node].repo()).into_iter();
+            let all = visible_refs(&self.nodes[node].repo).into_iter();
             all.map(|(name, id)| (name.replacen("refs/", "", 1), id))
                 .filter(|(name, _)| name.starts_with(prefix))
                 .collect()
@@ -239,13 +239,13 @@ fn an_unwritable_ref_is_reported_and_written_after_the_repair() {
     let mut cell = LocalCell::new(1);
     let commit = cell.push_files(0, "heads/main", None, &[("a", "1")]);
     cell.set(0, "tags/v", Some(commit));
-    let head = cell.nodes[0].repo().path().join("HEAD");
+    let head = cell.nodes[0].repo.path().join("HEAD");
     std::fs::remove_file(&head).expect("removed");
     std::fs::create_dir(&head).expect("made");
     cell.restart();
     assert!(cell.nodes[0].warnings().lines()[0].contains("HEAD: Is a directory"));
     cell.set(0, "tags/w", Some(commit));
-    assert_eq!(visible_refs(cell.nodes[0].repo()).len(), 3);
+    assert_eq!(visible_refs(&cell.nodes[0].repo).len(), 3);
     std::fs::remove_dir(&head).expect("removed");
     cell.read_default(0);
     assert!(head.is_file() && cell.nodes[0].warnings().lines().is_empty());

@@ -407,13 +407,13 @@ impl PushSequence {
         }
         for (node, volume) in self.cell.nodes.iter().enumerate() {
             assert_eq!(self.cell.read_default(node), tip);
-            assert_eq!(visible_refs(volume.repo()), expected);
+            assert_eq!(visible_refs(&volume.repo), expected);
             assert_eq!(
                 self.cell.folder_files(node),
                 self.expected_files(),
                 "node {node}"
             );
-            let head = std::fs::read_to_string(volume.repo().path().join("HEAD")).expect("HEAD");
+            let head = std::fs::read_to_string(volume.repo.path().join("HEAD")).expect("HEAD");
             assert_eq!(head, format!("ref: {default}\n"));
             assert_eq!(volume.warnings().lines(), [""; 0]);
         }

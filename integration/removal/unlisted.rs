@@ -50,7 +50,7 @@ fn purge(cell: &LocalCell, node: usize, path: &str, before_ms: Option<u64>) -> P
 fn prune(cell: &LocalCell) {
     for volume in &cell.nodes {
         if volume.needs_prune().expect("checked") {
-            let removals = volume.removals().expect("removals");
+            let removals = volume.remover.removals().expect("removals");
             assert!(
                 volume
                     .prune(removals, Arc::new(Vec::new), &LocalHistoryPlan::default())
@@ -69,7 +69,7 @@ fn reunite(cell: &LocalCell) {
     assert_eq!(cell.folder_files(0), cell.folder_files(1));
     cell.nodes
         .iter()
-        .for_each(|volume| git::fsck(volume.repo().path()));
+        .for_each(|volume| git::fsck(volume.repo.path()));
 }
 
 fn rename(cell: &LocalCell, node: usize, from: &str, to: &str) {
@@ -89,7 +89,7 @@ fn push_branch(cell: &LocalCell, node: usize, files: &[(&str, &str)]) {
 
 fn branch_files(cell: &LocalCell, node: usize) -> FileTexts {
     cell.read_default(node);
-    let repo = cell.nodes[node].repo();
+    let repo = &cell.nodes[node].repo;
     let tip = visible_refs(repo)["refs/heads/side"];
     for (id, object) in missing_objects(&**repo, vec![tip], |_| false) {
         cell.objects.insert(id, object);
@@ -102,13 +102,13 @@ fn copies(cell: &LocalCell, text: &str) -> usize {
     let id = id_of(ObjectKind::Blob, text.as_bytes());
     let nodes = cell.nodes.iter();
     nodes
-        .filter(|node| node.repo().has(&id).expect("readable"))
+        .filter(|node| node.repo.has(&id).expect("readable"))
         .count()
 }
 
 /// Returns the paths that node 0 names as kept, and those that it names as removed.
 fn named(cell: &LocalCell) -> [String; 2] {
-    let removals = cell.nodes[0].removals().expect("removals");
+    let removals = cell.nodes[0].remover.removals().expect("removals");
     let kept: Vec<_> = removals.kept_versions().collect();
     [kept, removals.unlisted(UnlistedFate::Removed).collect()].map(|all| {
         let paths = all
@@ -235,7 +235,7 @@ fn later_versions_of_a_returning_node_outlast_a_purge_of_earlier_versions() {
         [SECRET, edits[0], edits[1]].map(|text| copies(&cell, text)),
         [0, 2, 2]
     );
-    let removals = cell.nodes[0].removals().expect("removals");
+    let removals = cell.nodes[0].remover.removals().expect("removals");
     assert_eq!(
         BTreeSet::from_iter(removals.kept_versions().map(|kept| kept.version.blob)),
         edits

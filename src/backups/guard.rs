@@ -40,7 +40,7 @@ impl BackupService {
     pub fn attach(self: &Arc<Self>, volume: &Volume) {
         if self.options.backups.is_some() {
             let guard = VolumeGuard(Arc::downgrade(self), volume.name().clone());
-            volume.store().set_deletion_guard(Box::new(guard));
+            volume.store.set_deletion_guard(Box::new(guard));
         }
     }
 
@@ -68,7 +68,7 @@ impl BackupService {
     /// Returns whether a whole volume may go now, and otherwise asks for a backup.
     pub fn may_delete_volume(&self, volume: &Volume) -> bool {
         let heads = volume.view().head_ids();
-        let files = volume.large_files().retained_files();
+        let files = volume.large.retained_files();
         self.options.backups.is_none()
             || self.check_or_ask(volume.name(), &[], |saved| {
                 saved.heads == heads && files.iter().all(|head| saved.files.contains(head))

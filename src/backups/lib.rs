@@ -105,9 +105,9 @@ impl BackupState {
 
 /// Returns the purges of which nothing is left on the disk.
 fn list_finished_purges(volume: &Volume) -> CommandResult<BTreeSet<Oid>> {
-    let removals = volume.removals()?;
-    let uncompacted = volume.remover().uncompacted_purges();
-    let mut purges = volume.remover().purge_progress()?;
+    let removals = volume.remover.removals()?;
+    let uncompacted = volume.remover.uncompacted_purges();
+    let mut purges = volume.remover.purge_progress()?;
     purges.retain(|(note, progress)| {
         *progress == PurgeProgress::Done
             && !removals.void.contains(note)
@@ -216,7 +216,7 @@ impl BackupService {
     /// Describes a volume as a backup would have it now. Blocking.
     fn describe(&self, volume: &Arc<Volume>) -> CommandResult<SavedVolume> {
         self.keep.scan_now(volume)?;
-        let large = volume.large_files();
+        let large = &volume.large;
         let awaited = lock(&self.state.awaited)
             .get(volume.name())
             .cloned()

@@ -245,7 +245,7 @@ impl RescueService {
     ) -> CommandResult<Vec<VolumeName>> {
         let mut volumes = self.open_stored_volumes().await?;
         volumes.retain(|volume| {
-            let removals = volume.removals();
+            let removals = volume.remover.removals();
             removals.is_ok_and(|removals| removals.notes().next().is_some())
         });
         if volumes.is_empty() || !connect.await {

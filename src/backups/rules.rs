@@ -270,7 +270,7 @@ impl RuleFinder {
         for volume in self.volumes.all() {
             let id = volume.name();
             let name = self.volumes.name_of(id);
-            let limits = volume.limits().current();
+            let limits = volume.limits.current();
             if limits.is_protected {
                 rules.push(CellRule::new(
                     format!("the protection of volume {name}"),

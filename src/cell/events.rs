@@ -305,9 +305,11 @@ fn volume_entries(volume: &Volume, logged: LoggedHeads) -> VolumeResult<Vec<Even
     if whole.old == whole.new {
         return Ok(Vec::new());
     }
-    volume.sync_heads(&view)?;
+    volume.history().sync_heads(&view)?;
     let mut entries = Vec::new();
-    match volume.commits_since(&view, &whole.old.ids(), LISTED_COMMITS_MAX)? {
+    let known = whole.old.ids();
+    let history = volume.history();
+    match history.commits_since(&view, &known, LISTED_COMMITS_MAX)? {
         Some(commits) => entries.extend(commits.into_iter().map(|(id, parents)| {
             EventLogEntry::Version(VolumeTransition {
                 volume: whole.volume.clone(),

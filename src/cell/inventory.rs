@@ -62,7 +62,7 @@ pub struct InventoryItem {
 impl InventoryItem {
     /// Describes content, with the length from its manifest.
     pub fn new(volume: &Volume, kind: ContentKind, sha256: Sha256, head: Option<Oid>) -> Self {
-        let manifest = head.and_then(|head| volume.large_files().manifest_head(&head).ok());
+        let manifest = head.and_then(|head| volume.large.manifest_head(&head).ok());
         Self {
             kind,
             sha256,
@@ -84,7 +84,7 @@ impl InventoryItem {
     pub fn describe(&self, volume: &Volume, volume_name: &VolumeName) -> String {
         let view = volume.view();
         let path = self.file.and_then(|(id, _)| {
-            let current = ViewPathResolver::new(volume, &view).path(id).ok()?;
+            let current = ViewPathResolver::new(&volume.store, &view).path(id).ok()?;
             let last = self.deleted.as_ref().map(|deleted| &deleted.path);
             VolumePath::new(current.as_deref().or(last)?).ok()
         });
@@ -104,8 +104,8 @@ impl InventoryItem {
 
 /// Returns how this node holds the content with the manifest `head`.
 pub fn own_holding(volume: &Volume, head: &Oid) -> CopyHolding {
-    match volume.large_files().missing_chunks(head, 1) {
-        Ok(missing) if missing.is_empty() && volume.large_files().is_cached_only(head) => {
+    match volume.large.missing_chunks(head, 1) {
+        Ok(missing) if missing.is_empty() && volume.large.is_cached_only(head) => {
             CopyHolding::Cached
         }
         Ok(missing) if missing.is_empty() => CopyHolding::Retained,
@@ -138,13 +138,13 @@ pub fn list_pathless_writes(
         if item.kind.rules().is_synced
             && item
                 .head
-                .is_some_and(|head| volume.large_files().is_retained(&head))
+                .is_some_and(|head| volume.large.is_retained(&head))
         {
             items.push(item);
         }
     };
     visit_objects(service, volume, &mut add)?;
-    let large = volume.large_files();
+    let large = &volume.large;
     let is_current = |head: &Oid| large.with_file_list(|list| list.has(head));
     for sha256 in service.with_version_index(volume, |index| index.current_ref_contents(volume))? {
         let head = service.objects.object_head(volume, sha256.0)?;

@@ -63,8 +63,8 @@ impl LimitsStatus {
         let VolumeLimits {
             quota,
             is_protected,
-        } = volume.limits().current();
-        let used = quota.and_then(|_| volume.limits().count_usage().ok());
+        } = volume.limits.current();
+        let used = quota.and_then(|_| volume.limits.count_usage().ok());
         (quota.is_some() || is_protected).then_some(Self {
             quota,
             used,
@@ -148,7 +148,7 @@ impl LimitService {
 
     /// Gives a volume the source of its limits. The call precedes every other use of the volume.
     pub fn attach(&self, volume: &Volume) {
-        volume.limits().set_source(Box::new(SettingLimits {
+        volume.limits.set_source(Box::new(SettingLimits {
             settings: self.settings.clone(),
             objects: Arc::downgrade(&self.objects),
             volume: volume.name().clone(),
@@ -177,7 +177,7 @@ impl LimitService {
         let count = |volume: &Volume| -> VolumeResult<u64> {
             // A deletion counts from its commit on.
             volume.settle(&[cellfs_base::path::VolumePath::ROOT])?;
-            volume.limits().count_usage()
+            volume.limits.count_usage()
         };
         let used = self
             .blocking_with(&volume, move |_, volume| Ok(count(volume)?))
@@ -185,7 +185,7 @@ impl LimitService {
         let VolumeLimits {
             quota,
             is_protected,
-        } = volume.limits().current();
+        } = volume.limits.current();
         Ok(LimitsReport {
             volume: self.volumes.name_of(volume.name()).to_string(),
             status: LimitsStatus {

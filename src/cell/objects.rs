@@ -113,7 +113,7 @@ impl ObjectService {
         bytes: u64,
     ) -> VolumeResult<QuotaReservation> {
         let volume = volume.clone();
-        let reserved = tasks::spawn_blocking(move || volume.limits().reserve(bytes));
+        let reserved = tasks::spawn_blocking(move || volume.limits.reserve(bytes));
         reserved.await.map_err(io::Error::other)?
     }
 
@@ -160,7 +160,7 @@ impl ObjectService {
                 .filter(|entry| entry.fate == ObjectFate::Deleted && !void.contains(entry)),
         );
         let mut volumes = self.volumes.all();
-        volumes.retain(|volume| volume.store().waits_for_backups());
+        volumes.retain(|volume| volume.store.waits_for_backups());
 
         let mut must_wait = false;
         for volume in volumes {
@@ -173,7 +173,7 @@ impl ObjectService {
                     heads.extend(self.object_head(&volume, deletion.sha256)?);
                 }
             }
-            must_wait |= volume.large_files().needs_backup(&heads);
+            must_wait |= volume.large.needs_backup(&heads);
         }
         if must_wait {
             return Err(CommandError::failed(

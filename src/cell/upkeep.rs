@@ -120,16 +120,16 @@ impl UpkeepService {
         }
 
         volume.local_indexes().record_accepted_versions();
-        let repo = volume.repo();
+        let repo = &volume.repo;
         let history = self.volumes.history(volume);
         repo.read_across_prunes(|| history.update_index(&history_tip(&volume.view())))?;
-        repo.read_across_prunes(|| volume.large_files().with_file_list(|_| ()))?;
+        repo.read_across_prunes(|| volume.large.with_file_list(|_| ()))?;
 
         let has_room = || {
             let disk = disk_space::measure(repo.path());
             disk.is_ok_and(|disk| disk.free_bytes >= FREE_BYTES_MIN)
         };
-        if !(is_resting && volume.upkeep().is_due() && has_room()) {
+        if !(is_resting && volume.upkeep.is_due() && has_room()) {
             return Ok(());
         }
         repo.read_across_prunes(|| {
@@ -138,8 +138,8 @@ impl UpkeepService {
                 index.save_for_next_start(volume)
             })
         })?;
-        volume.upkeep().prepare_fetch()?;
-        volume.upkeep().compact_packs()?;
+        volume.upkeep.prepare_fetch()?;
+        volume.upkeep.compact_packs()?;
         Ok(())
     }
 
@@ -147,13 +147,13 @@ impl UpkeepService {
     fn free_memory(&self, work_at_trim: Duration) -> Duration {
         let mut has_freed = false;
         let volumes = self.volumes.all();
-        let counts = Vec::from_iter(volumes.iter().map(|volume| volume.upkeep().count_inodes()));
+        let counts = Vec::from_iter(volumes.iter().map(|volume| volume.upkeep.count_inodes()));
         let total: usize = counts.iter().sum();
         for (volume, count) in volumes.into_iter().zip(counts) {
             // Each volume gives up the same fraction. One that is in use grows again, so an idle one makes room.
             let share = memory_budget::inodes_max().saturating_mul(count) / total.max(1);
-            volume.release_idle_cache_files();
-            has_freed |= volume.upkeep().release_idle_caches(share);
+            volume.blobs.release_idle_cache_files();
+            has_freed |= volume.upkeep.release_idle_caches(share);
             has_freed |= self.volumes.history(&volume).release_idle_caches();
         }
         if !has_freed && sys::processor_time() < work_at_trim + TRIM_WORK {

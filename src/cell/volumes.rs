@@ -334,12 +334,12 @@ impl VolumeService {
         let v = opened
             .map_err(|e| CommandError::failed(format!("volume {name} cannot be opened: {e}")))?;
         if self.members.is_read_only {
-            v.refuse_commits();
+            v.write_stops.refuse_commits();
         }
         adopt_latest_rules(&v);
 
         let exe = std::env::current_exe()?;
-        if let Err(e) = git_setup::configure(v.repo().path(), &exe) {
+        if let Err(e) = git_setup::configure(v.repo.path(), &exe) {
             // A later attempt must not find this thread still writing the journal.
             v.stop()?;
             return Err(CommandError::failed(format!(
@@ -400,7 +400,7 @@ impl VolumeService {
     pub fn history(&self, v: &Volume) -> VolumeHistory {
         let mut all = lock(&self.state.histories);
         all.entry(v.name().clone())
-            .or_insert_with(|| VolumeHistory::with_stored_index(v.repo().clone()))
+            .or_insert_with(|| VolumeHistory::with_stored_index(v.repo.clone()))
             .clone()
     }
 
@@ -469,7 +469,7 @@ impl VolumeService {
         kept.retain(|volume| self.roles.is_removed(volume.name()));
         let describe = |volume: &Arc<Volume>| {
             let name = self.name_of(volume.name());
-            let reason = if volume.limits().current().is_protected {
+            let reason = if volume.limits.current().is_protected {
                 format!(
                     "it is protected. To give it up, run: cellfs volume protect --off --volume {name}"
                 )

@@ -50,8 +50,7 @@ cellfs_base::opaque_debug!(HoldReviewer);
 
 /// Returns whether a hold can end, or has to begin, without a change of the connections.
 fn is_pending(volume: &Volume, content: &AwaitedContent) -> bool {
-    content.shown != ShownMeanwhile::CurrentVersion
-        || !volume.large_files().is_cached_only(&content.head)
+    content.shown != ShownMeanwhile::CurrentVersion || !volume.large.is_cached_only(&content.head)
 }
 
 impl HoldReviewer {
@@ -83,7 +82,7 @@ impl HoldReviewer {
     /// Lets the folders show what has arrived. Returns whether another review is needed even without
     /// a signal. Blocking.
     pub fn review(&self, volume: &Arc<Volume>) -> VolumeResult<bool> {
-        let awaited = volume.holds().awaited();
+        let awaited = volume.holds.awaited();
         let time_alone = self.passes.sources.time_alone(&self.members);
         let is_cut_off = time_alone.is_some_and(|time| time >= ALONE_AFTER);
         let mut outlook = ContentOutlook {
@@ -93,7 +92,7 @@ impl HoldReviewer {
         if is_cut_off {
             outlook.unobtainable = awaited.iter().map(|content| content.head).collect();
         }
-        volume.holds().review(&outlook)?;
+        volume.holds.review(&outlook)?;
 
         let matters = |content| time_alone.is_some() || is_pending(volume, content);
         Ok(!is_cut_off && awaited.iter().any(matters))
@@ -115,7 +114,7 @@ impl HoldReviewer {
         for AwaitedContent { head, .. } in awaited.iter().filter(is_for_group) {
             let item = self.keep.item_by_head(volume, head)?;
             let owns = self.placement.owns_item(volume, item.as_ref());
-            if !owns.unwrap_or_else(|| !volume.large_files().is_cached_only(head)) {
+            if !owns.unwrap_or_else(|| !volume.large.is_cached_only(head)) {
                 not_kept.insert(*head);
             }
         }
@@ -149,7 +148,7 @@ impl HoldReviewer {
             }
 
             let has_pending = |volume: &Arc<Volume>| {
-                let awaited = volume.holds().awaited();
+                let awaited = volume.holds.awaited();
                 awaited.iter().any(|content| is_pending(volume, content))
             };
             let due = self.passes.sources.inquiry_due.notified();
@@ -183,7 +182,7 @@ impl HoldReviewer {
             ShownMeanwhile::CurrentVersion => is_idle && is_pending(volume, content),
             ShownMeanwhile::EarlierGroup => false,
         };
-        let awaited = volume.holds().awaited().into_iter().filter(is_doubtful);
+        let awaited = volume.holds.awaited().into_iter().filter(is_doubtful);
         let heads: HashSet<Oid> = awaited.map(|content| content.head).collect();
         if heads.is_empty() || members.is_empty() {
             return Ok(());
@@ -195,7 +194,7 @@ impl HoldReviewer {
             obtainable,
             ..ContentOutlook::default()
         };
-        let review = move |_: &_, volume: &Arc<Volume>| Ok(volume.holds().review(&outlook)?);
+        let review = move |_: &_, volume: &Arc<Volume>| Ok(volume.holds.review(&outlook)?);
         self.blocking_with(volume, review).await
     }
 }

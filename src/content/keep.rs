@@ -91,13 +91,13 @@ impl TransferStorage for VolumeTransferStorage {
     }
 
     fn objects(&self, volume: &VolumeName) -> Option<Arc<dyn ObjectStore>> {
-        let repo: Arc<dyn ObjectStore> = self.volumes.get(volume)?.repo().clone();
+        let repo: Arc<dyn ObjectStore> = self.volumes.get(volume)?.repo.clone();
         Some(repo)
     }
 
     fn on_complete(&self, volume: &VolumeName, heads: &[Oid]) {
         let v = self.volumes.get(volume);
-        if let Some(Err(e)) = v.map(|v| v.large_files().mark_retained_unless_cached(heads)) {
+        if let Some(Err(e)) = v.map(|v| v.large.mark_retained_unless_cached(heads)) {
             tracing::warn!(%volume, error = %e, "cannot mark files as retained");
         }
         self.volumes.note_arrival();
@@ -107,7 +107,7 @@ impl TransferStorage for VolumeTransferStorage {
 
     fn on_superseded(&self, volume: &VolumeName, old: &Oid, new: &Oid) {
         let v = self.volumes.get(volume);
-        if let Some(Err(e)) = v.map(|v| v.large_files().dissolve_if_mostly_shared(old, new)) {
+        if let Some(Err(e)) = v.map(|v| v.large.dissolve_if_mostly_shared(old, new)) {
             tracing::warn!(%volume, %old, error = %e, "cannot release the container of an older version");
         }
     }
@@ -119,7 +119,7 @@ impl TransferStorage for VolumeTransferStorage {
         work: &mut dyn FnMut(),
     ) {
         if let Some(volume) = self.volumes.get(volume) {
-            volume.large_files().unless_container_is_open(sha256, work);
+            volume.large.unless_container_is_open(sha256, work);
         }
     }
 
@@ -133,7 +133,7 @@ impl TransferStorage for VolumeTransferStorage {
 
     fn is_cached(&self, volume: &VolumeName, head: &Oid) -> bool {
         let v = self.volumes.get(volume);
-        v.is_some_and(|v| v.large_files().is_cached_only(head))
+        v.is_some_and(|v| v.large.is_cached_only(head))
     }
 }
 
@@ -266,12 +266,12 @@ impl KeepService {
     /// Marks a file as retained if all its chunks are here. Blocking.
     pub fn retain_if_complete(&self, volume: &Volume, head: Oid) -> VolumeResult<bool> {
         // No eviction may remove a shared chunk between the check and the mark.
-        let _eviction_guard = volume.large_files().block_eviction();
-        let is_complete = volume.large_files().missing_chunks(&head, 1)?.is_empty();
+        let _eviction_guard = volume.large.block_eviction();
+        let is_complete = volume.large.missing_chunks(&head, 1)?.is_empty();
         if is_complete {
             // The mark lets peers rely on the copy, so the chunks must be durable first.
-            volume.large_files().make_durable(&head)?;
-            volume.large_files().mark_retained_unless_cached(&[head])?;
+            volume.large.make_durable(&head)?;
+            volume.large.mark_retained_unless_cached(&[head])?;
             self.passes.request_pass();
         }
         Ok(is_complete)
@@ -287,14 +287,13 @@ impl KeepService {
         let copies = self.promise_book.lock_promises();
         let mut cached_files = Vec::new();
         for head in heads {
-            let is_known =
-                v.large_files().is_cached_only(head) || v.large_files().is_retained(head);
+            let is_known = v.large.is_cached_only(head) || v.large.is_retained(head);
             let is_free = !is_known && !copies.is_bound(v.name(), head);
-            if is_free && !v.large_files().missing_chunks(head, 1)?.is_empty() {
+            if is_free && !v.large.missing_chunks(head, 1)?.is_empty() {
                 cached_files.push(*head);
             }
         }
-        v.large_files().mark_cached_unless_retained(&cached_files)
+        v.large.mark_cached_unless_retained(&cached_files)
     }
 }
 

@@ -96,7 +96,7 @@ impl OldVersionFetcher {
 
     /// Returns the wanted versions that this node has not retained, or whose copy is damaged. Blocking.
     fn list_missing(&self, volume: &Arc<Volume>) -> VolumeResult<Vec<MissingCopy>> {
-        let large = volume.large_files();
+        let large = &volume.large;
         let mut damaged = lock(&*self.keep.keep_state(volume)?).damaged.clone();
         damaged.retain(|head| super::scrub::is_damaged(volume, head));
         let is_missing = |item: &StoredItem| {

@@ -97,10 +97,10 @@ pub(crate) struct PromiseWaiters {
 /// Returns whether the local copy is complete, durable and intact. Reads the whole file. Blocking.
 pub fn verify_copy(v: &Volume, head: &Oid) -> VolumeResult<bool> {
     let chunks = v.chunks()?;
-    let list = v.large_files().manifest_head(head)?;
-    v.large_files().make_durable(head)?;
+    let list = v.large.manifest_head(head)?;
+    v.large.make_durable(head)?;
     let mut cursor = ManifestCursor::new(&list, 0);
-    let repo = v.repo();
+    let repo = &v.repo;
     let mut get = |id: &Oid, kind| match kind {
         ManifestNodeKind::Blob => repo.get(id, ObjectKind::Blob),
         ManifestNodeKind::Tree => repo.get(id, ObjectKind::Tree),
@@ -225,7 +225,7 @@ impl PromiseService {
     async fn complete_drop(self: Arc<Self>, file: CopyKey, attempt: u64) {
         let (volume, head) = file.clone();
         let work = self.blocking(move |this| {
-            if let Some(Err(error)) = this.volumes.get(&volume).map(|v| v.large_files().mark_cached(&[head])) {
+            if let Some(Err(error)) = this.volumes.get(&volume).map(|v| v.large.mark_cached(&[head])) {
                 tracing::warn!(%volume, %head, %error, "cannot save the drop; the copy is retained again after a restart");
             }
             Ok(())
@@ -260,7 +260,7 @@ impl PromiseService {
         let peer = of.peer;
         let file = &of.file;
         let v = self.volumes.get(&file.0);
-        let is_retained = |v: &Volume| !v.large_files().is_cached_only(&file.1);
+        let is_retained = |v: &Volume| !v.large.is_cached_only(&file.1);
         let mut sound = v.as_deref().is_some_and(is_retained) && !self.roles.is_going();
         // A draining node's disk may be thrown away next.
         let is_verified = self.promise_book.is_verified(file) && !self.roles.is_draining(peer);
@@ -286,14 +286,10 @@ impl PromiseService {
         // drop can start.
         let mut machine = lock(&self.promise_book.machine);
         let is_here = |v: &Volume| {
-            let lacks = v.large_files().missing_chunks(&file.1, 1);
+            let lacks = v.large.missing_chunks(&file.1, 1);
             is_retained(v) && lacks.is_ok_and(|l| l.is_empty())
         };
-        let noted = |v: &Volume| {
-            v.large_files()
-                .mark_retained_unless_cached(&[file.1])
-                .is_ok()
-        };
+        let noted = |v: &Volume| v.large.mark_retained_unless_cached(&[file.1]).is_ok();
         // The mark comes first: a handover that begins after the last check then finds the copy.
         let sound =
             sound && v.as_deref().is_some_and(|v| is_here(v) && noted(v)) && !self.roles.is_going();
@@ -346,7 +342,7 @@ impl PromiseService {
         let file = (v.name().clone(), head);
         match self.attempt_drop(file, terms, may_join).await {
             // Another drop has ended during the scan, and peers refuse until its release arrives.
-            Err(_) if may_join && v.large_files().is_cached_only(&head) => Ok(()),
+            Err(_) if may_join && v.large.is_cached_only(&head) => Ok(()),
             outcome => outcome,
         }
     }
@@ -412,11 +408,11 @@ impl PromiseService {
     /// Returns how much of a file is stored locally. Blocking.
     pub(crate) fn local_copy_status(&self, file: &CopyKey) -> Option<CopyStatus> {
         let v = self.volumes.get(&file.0)?;
-        let len = v.large_files().manifest_head(&file.1).ok()?.len;
-        let lacks = v.large_files().missing_chunks(&file.1, usize::MAX).ok()?;
+        let len = v.large.manifest_head(&file.1).ok()?.len;
+        let lacks = v.large.missing_chunks(&file.1, usize::MAX).ok()?;
         let missing: u64 = lacks.iter().map(|p| u64::from(p.chunk.len)).sum();
         Some(CopyStatus {
-            retained: missing == 0 && !v.large_files().is_cached_only(&file.1),
+            retained: missing == 0 && !v.large.is_cached_only(&file.1),
             len,
             stored: len.saturating_sub(missing),
         })

@@ -97,12 +97,12 @@ pub fn step_bytes(total: u64) -> u64 {
 
 /// Lists the retained files that lack chunks.
 fn list_damaged(volume: &Volume) -> HashSet<Oid> {
-    let retained = volume.large_files().retained_files().into_iter();
+    let retained = volume.large.retained_files().into_iter();
     retained.filter(|head| is_damaged(volume, head)).collect()
 }
 
 pub(super) fn is_damaged(volume: &Volume, head: &Oid) -> bool {
-    let large = volume.large_files();
+    let large = &volume.large;
     large.is_retained(head)
         && large
             .missing_chunks(head, 1)
@@ -150,7 +150,7 @@ struct ChunkCheckCounts {
 impl ScrubService {
     /// Runs a scrub step. Returns the damage count since the volume was opened.
     fn scrub_step(&self, v: &Arc<Volume>, before: u64) -> VolumeResult<u64> {
-        if !v.large_files().has_chunks() {
+        if !v.large.has_chunks() {
             return Ok(before);
         }
         let chunks = v.chunks()?;
@@ -168,7 +168,7 @@ impl ScrubService {
 
     /// Resumes the repairs that the last run has left open, so that a restart does not turn the node green.
     fn recall_damage(&self, v: &Arc<Volume>) -> VolumeResult<()> {
-        let large = v.large_files();
+        let large = &v.large;
         // Unlike `list_damaged`, this opens no container.
         if large
             .retained_files()
@@ -199,7 +199,7 @@ impl ScrubService {
         self.packs.repairs.fetch_add(1, Ordering::Relaxed);
         let mut damaged = HashSet::new();
         for head in list_damaged(v) {
-            let sha256 = v.large_files().manifest_head(&head)?.sha256;
+            let sha256 = v.large.manifest_head(&head)?.sha256;
             let entry = self.objects.catalog.entry(v.name(), &sha256.0)?;
             let is_object = entry.is_some_and(|entry| entry.fate != ObjectFate::Deleted);
             if is_object && self.keep.keeps_all_objects(v) {
@@ -207,11 +207,11 @@ impl ScrubService {
             }
 
             // Until a purge is applied, its content also counts as purged at the paths that keep it.
-            let is_settled = v.remover().has_applied_purges();
-            let purge = v.remover().check_large_not_purged(&sha256);
+            let is_settled = v.remover.has_applied_purges();
+            let purge = v.remover.check_large_not_purged(&sha256);
             if !is_object && is_settled && matches!(purge, Err(VolumeError::Purged)) {
                 // The list of copies has lost the record of the erasure, and no member has the content.
-                v.large_files().mark_cached(&[head])?;
+                v.large.mark_cached(&[head])?;
             } else {
                 damaged.insert(head);
             }
@@ -219,7 +219,7 @@ impl ScrubService {
         lock(&*self.keep.keep_state(v)?).damaged = damaged;
         self.passes.sources.old_versions_due.notify_one();
         self.passes.request_pass();
-        v.large_files().reset_large_file_changes();
+        v.large.reset_large_file_changes();
         self.keep.scan_now(v)
     }
 
@@ -244,7 +244,7 @@ impl ScrubService {
         // Packs come first, because they hold the manifests.
         let packs = self.check_repository(v)?;
         // The whole chunk store may be lost.
-        let large = v.large_files();
+        let large = &v.large;
         let has_content = large.has_chunks() || !large.retained_files().is_empty();
         let ChunkCheckCounts { bytes, damaged } = if has_content {
             self.scrub_chunks(v)?
@@ -266,7 +266,7 @@ impl ScrubService {
 
     /// Waits while missing chunks arrive. Returns the number of kept files that still lack chunks.
     fn await_repairs(&self, v: &Volume) -> u64 {
-        let large = v.large_files();
+        let large = &v.large;
         let count_missing = |head: &Oid| {
             large
                 .missing_chunks(head, usize::MAX)

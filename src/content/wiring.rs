@@ -155,17 +155,15 @@ impl ContentServices {
     pub fn connect_volume(&self, name: &VolumeName, volume: &Volume) {
         let read_failed = self.scrub.packs.read_failed.clone();
         volume
-            .repo()
+            .repo
             .on_unreadable_object(move || read_failed.notify_one());
-        volume
-            .large_files()
-            .set_fetcher(Arc::new(PeerContentFetcher {
-                keep: Arc::downgrade(&self.keep),
-                volume: name.clone(),
-                transfers: self.transfers.clone(),
-            }));
+        volume.large.set_fetcher(Arc::new(PeerContentFetcher {
+            keep: Arc::downgrade(&self.keep),
+            volume: name.clone(),
+            transfers: self.transfers.clone(),
+        }));
         let passes = self.passes.clone();
         let request_review = move || passes.sources.request_review();
-        volume.holds().set_reviewer(Box::new(request_review));
+        volume.holds.set_reviewer(Box::new(request_review));
     }
 }

@@ -169,7 +169,7 @@ impl ConversionService {
         self.members.refuse_if_read_only()?;
         self.volumes.refuse_if_removed(volume.name())?;
         let name = self.volumes.name_of(volume.name());
-        if volume.limits().current().is_protected {
+        if volume.limits.current().is_protected {
             return Err(CommandError::failed(format!("volume {name} is protected"))
                 .hint(format!("cellfs volume protect --off --volume {name}")));
         }

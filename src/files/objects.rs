@@ -118,7 +118,7 @@ impl FilesStore {
                 }
                 Cid::Git(id) => {
                     volume.publish_main()?;
-                    !volume.export().unexported_objects(vec![id])?.is_empty()
+                    !volume.export.unexported_objects(vec![id])?.is_empty()
                 }
             })
         })
@@ -214,7 +214,7 @@ impl FilesStore {
         let exists = !was_deleted;
         if exists {
             check_conditions(conditions, Some(id), exists)?;
-            volume.limits().require_unprotected(id)?;
+            volume.limits.require_unprotected(id)?;
             self.members.refuse_if_writer()?;
         }
 

@@ -123,7 +123,7 @@ impl FilesStore {
     ) -> FilesResult<LocalWrite> {
         let volume = self.volume(name)?;
         let leases = Vec::from_iter(mode.leases());
-        let board = volume.ordered().board();
+        let board = volume.ordered.board();
         let identified = leases
             .first()
             .zip(request_id)
@@ -134,7 +134,7 @@ impl FilesStore {
             .map(|answer| board.claim_request(answer.key))
             .transpose()?;
         let access = volume
-            .ordered()
+            .ordered
             .enter(mode, demand.timeout.max(PATIENCE_MIN))?;
         let withdrawals = access.withdrawals;
         if let Some(request) = &answer
@@ -176,7 +176,7 @@ impl FilesStore {
         request: &StoredAnswer,
         withdrawals: u64,
     ) -> FilesResult<Option<StoredAnswer>> {
-        let board = volume.ordered().board();
+        let board = volume.ordered.board();
         if board
             .answers()
             .iter()

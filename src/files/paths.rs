@@ -54,9 +54,9 @@ impl ContentReader for LargeFileReader {
 
     fn read(&mut self, at: u64, max_len: usize) -> io::Result<Bytes> {
         let len = u32::try_from(max_len).unwrap_or(u32::MAX);
-        let read = || self.volume.read(&self.content, at, len);
+        let read = || self.volume.contents.read(&self.content, at, len);
         self.volume
-            .large_files()
+            .large
             .retry_with_fetch(read)
             .map(Bytes::from)
             .map_err(io::Error::other)
@@ -87,7 +87,7 @@ impl KnownUpload<'_> {
             return Ok(true);
         }
         let head = volume
-            .repo()
+            .repo
             .get(&old.blob, ObjectKind::Blob)
             .map_err(io::Error::other)?;
         let head = manifest::parse_head(&head).map_err(io::Error::other)?;
@@ -176,7 +176,7 @@ impl FilesStore {
             .iter()
             .zip(&thresholds)
             .any(|((_, body), limit)| body.size() > *limit);
-        if is_large && volume.limits().current() != Default::default() {
+        if is_large && volume.limits.current() != Default::default() {
             let changes = batch
                 .iter()
                 .map(|(change, body)| (change, KnownUpload::Body(body)));
@@ -267,7 +267,7 @@ impl FilesStore {
             if change.edit.has_content() && (1..u64::MAX).contains(&len) {
                 // A condition that does not hold is the better answer.
                 reader.check_write(change)?;
-                let limits = volume.limits();
+                let limits = &volume.limits;
                 if let Err(refusal) = limits.require_unprotected(format!("/{}", change.path))
                     && let Some(old) = &old
                     && !upload.may_repeat(volume, old, len)?
@@ -278,7 +278,7 @@ impl FilesStore {
             freed = freed.saturating_add(len);
         }
         volume.settle(&[VolumePath::ROOT])?;
-        let room = volume.limits().measure_room()?;
+        let room = volume.limits.measure_room()?;
         Ok(UploadRoom(
             room.map(|room| (room.quota, room.free.saturating_add(freed))),
         ))

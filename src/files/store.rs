@@ -105,7 +105,7 @@ impl FilesStore {
     pub(super) fn volume(&self, name: &VolumeName) -> FilesResult<Arc<Volume>> {
         // A prune that has failed may wait long, as for room on the disk. The current files do not wait with it.
         let is_served = |volume: &Volume| {
-            let remover = volume.remover();
+            let remover = &volume.remover;
             remover.has_applied_purges()
                 || volume.warnings().has("prune") && remover.is_view_purged()
         };
@@ -195,7 +195,7 @@ impl FilesStore {
         at: Option<&str>,
         visibility: PathVisibility,
     ) -> FilesResult<PathReader> {
-        if at.is_some() && !volume.remover().has_applied_purges() {
+        if at.is_some() && !volume.remover.has_applied_purges() {
             return Err(FilesError::Purging(volume.name().clone()));
         }
         let history = self.volumes.history(volume);
@@ -364,7 +364,7 @@ impl FilesBackend for Arc<FilesStore> {
             let limited = self
                 .volumes
                 .get(volume)
-                .filter(|volume| volume.limits().current() != Default::default());
+                .filter(|volume| volume.limits.current() != Default::default());
             let Some(volume) = limited else {
                 return Ok(UploadRoom::default());
             };

@@ -118,7 +118,7 @@ impl UploadService {
     /// Returns the quota of a volume with its unused part. The caller has checked that the client may see the volume.
     pub async fn measure_room(&self, volume: &VolumeName) -> UploadResult<Option<QuotaRoom>> {
         let volume = self.require_volume(volume)?;
-        let room = volume.blocking(|volume| Ok(volume.limits().measure_room()?));
+        let room = volume.blocking(|volume| Ok(volume.limits.measure_room()?));
         Ok(room.await.map_err(FilesError::from)?)
     }
 

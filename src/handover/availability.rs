@@ -152,7 +152,7 @@ impl AvailabilityCheck {
         connected: &[NodeId],
     ) -> FileSelection {
         let lacks_files = self.blocking_with(volume, |_, volume| {
-            let large = volume.large_files();
+            let large = &volume.large;
             Ok(large.with_file_list(|list| !list.unsecured().is_empty())?)
         });
         if !lacks_files.await.unwrap_or(false) {

@@ -189,7 +189,7 @@ impl ForgetService {
     fn list_known_acts(&self, node: NodeId) -> CommandResult<KnownActs> {
         let mut purges = Vec::new();
         for volume in self.volumes.all() {
-            let removals = volume.removals()?;
+            let removals = volume.remover.removals()?;
             let valid = removals
                 .purges
                 .iter()

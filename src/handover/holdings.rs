@@ -51,8 +51,8 @@ pub fn retain_if_intact(volume: &Volume, head: &Oid) -> bool {
     if !is_complete() || !verify_copy(volume, head).unwrap_or(false) {
         return false;
     }
-    let _eviction_guard = volume.large_files().block_eviction();
-    is_complete() && volume.large_files().mark_retained(head).is_ok()
+    let _eviction_guard = volume.large.block_eviction();
+    is_complete() && volume.large.mark_retained(head).is_ok()
 }
 
 /// Returns whether a member has all of the content.
@@ -74,7 +74,7 @@ impl HoldingFinder {
     /// Returns the manifest head under which this node knows content. Blocking.
     pub(crate) fn find_head(&self, volume: &Arc<Volume>, name: &ContentName) -> Option<Oid> {
         match name.head() {
-            Some(head) => volume.repo().has(&head).ok()?.then_some(head),
+            Some(head) => volume.repo.has(&head).ok()?.then_some(head),
             None => self.objects.object_head(volume, name.sha256).ok()?,
         }
     }

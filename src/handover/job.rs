@@ -83,9 +83,9 @@ impl ContentGiver {
                 continue;
             }
             for head in items.iter().filter_map(|item| item.head) {
-                let _eviction_guard = volume.large_files().block_eviction();
+                let _eviction_guard = volume.large.block_eviction();
                 if own_holding(&volume, &head) == CopyHolding::Cached {
-                    volume.large_files().mark_retained(&head)?;
+                    volume.large.mark_retained(&head)?;
                 }
             }
         }

@@ -114,7 +114,7 @@ impl LastCopyGuard {
 
     async fn retain_last_copies(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
         let cached = self.blocking_with(volume, |this, own| {
-            if own.large_files().cached_only_files().is_empty() {
+            if own.large.cached_only_files().is_empty() {
                 return Ok(Vec::new());
             }
             let mut items = this.survivors.list_survivors(own, FileSelection::With)?;

@@ -127,7 +127,7 @@ impl LeaveService {
                     this.volumes
                         .all()
                         .iter()
-                        .for_each(|volume| volume.set_sealed(false));
+                        .for_each(|volume| volume.write_stops.set_sealed(false));
                     this.members.set_leaving(false);
                 }
             }
@@ -142,7 +142,7 @@ impl LeaveService {
             this.folders.unmount_all();
             for volume in this.volumes.all() {
                 let name = volume.name();
-                volume.set_sealed(true);
+                volume.write_stops.set_sealed(true);
                 volume
                     .flush_all()
                     .map_err(|e| CommandError::failed(format!("volume {name}: {e}")))?;

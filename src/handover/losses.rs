@@ -49,7 +49,8 @@ cellfs_base::opaque_debug!(LossFinder);
 /// Names what never leaves a node. Blocking.
 fn describe_own_files(volume: &Volume, name: &VolumeName) -> Vec<String> {
     let mut lines = Vec::new();
-    let count = volume.local_entries().map_or(0, |entries| entries.len());
+    let entries = volume.local_rules.entries();
+    let count = entries.map_or(0, |entries| entries.len());
     if count > 0 {
         let paths = format_count(count as u64, "local path", "local paths");
         lines.push(format!(
@@ -453,7 +454,7 @@ impl LossFinder {
     fn with_equal_files(&self, volume: &Volume, items: Vec<InventoryItem>) -> Vec<InventoryItem> {
         let mut files: HashMap<Oid, Vec<FileId>> = HashMap::new();
         let lost: HashSet<Oid> = items.iter().filter_map(|item| item.head).collect();
-        let _else_each_content_is_named_once = volume.large_files().with_file_list(|list| {
+        let _else_each_content_is_named_once = volume.large.with_file_list(|list| {
             if lost.iter().any(|head| list.has(head)) {
                 for (id, head) in list.heads().filter(|(_, head)| lost.contains(head)) {
                     files.entry(head).or_default().push(id);

@@ -198,7 +198,7 @@ impl HandoverPass<'_> {
                     let handed = lock(self.handed);
                     copies.retain(|copy| {
                         let key = (volume.name().clone(), copy.head);
-                        volume.large_files().is_retained(&copy.head) || !handed.heads.contains(&key)
+                        volume.large.is_retained(&copy.head) || !handed.heads.contains(&key)
                     });
                     all.push((volume, copies));
                 }
@@ -474,7 +474,7 @@ impl HandoverPass<'_> {
         let mut attempts = 0;
 
         // The placement also gives away the copies that count for a number of copies, with the same promises.
-        while copy.owners.is_none() || volume.large_files().is_retained(&copy.head) {
+        while copy.owners.is_none() || volume.large.is_retained(&copy.head) {
             if !node.roles.is_going() {
                 return Err(PassObstacle::transient(
                     "the handover was cancelled".to_owned(),
@@ -669,7 +669,7 @@ impl ContentGiver {
                 return Ok(None);
             };
             // A damaged copy may have chunks that no other node has.
-            let is_retained = volume.large_files().is_retained(&head);
+            let is_retained = volume.large.is_retained(&head);
             if !is_retained && item.own_holding(volume) == CopyHolding::Incomplete {
                 return Ok(None);
             }

@@ -52,7 +52,7 @@ impl SurvivorFinder {
                     .map(|head| (*sha256, head)),
             );
         }
-        let unsecured = volume.large_files().with_file_list(|list| {
+        let unsecured = volume.large.with_file_list(|list| {
             for (sha256, _) in of_files.iter().filter(|(_, head)| list.has(head)) {
                 pushed.remove(sha256);
             }
@@ -67,7 +67,7 @@ impl SurvivorFinder {
 
         for (id, head) in unsecured {
             // A faulty member may have written an invalid manifest, which nobody can fetch.
-            if let Ok(manifest) = volume.large_files().manifest_head(&head) {
+            if let Ok(manifest) = volume.large.manifest_head(&head) {
                 pushed.remove(&manifest.sha256);
                 visit(InventoryItem {
                     file: Some((id, None)),
@@ -149,13 +149,14 @@ impl SurvivorFinder {
         volume: &Volume,
         name: &VolumeName,
     ) -> Option<String> {
-        let local = volume.remover().local_history();
+        let local = volume.remover.local_history();
         let rule = self.inventory.stored_history_rule(volume.name());
         let horizon_ms = rule.map(|rule| rule.policy.horizon_ms(clock::now_ms()));
         let cut = volume
+            .remover
             .removals()
             .ok()
-            .and_then(|removals| removals.complete_from(volume.commit_times()));
+            .and_then(|removals| removals.complete_from(volume.store.commit_times()));
         let is_cut_early = horizon_ms
             .zip(cut)
             .is_none_or(|(ms, cut)| cut.latest_ms > ms);

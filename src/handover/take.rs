@@ -84,7 +84,7 @@ impl ContentTaker {
             };
             return self
                 .blocking(move |this| {
-                    let journal = volume.journal();
+                    let journal = &volume.journal;
                     journal.sync(journal.last()).map_err(CommandError::failed)?;
                     if verifies && !this.scrub.check_repository(&volume)?.is_whole() {
                         return Ok(CommitHolding::Damaged);
@@ -148,7 +148,7 @@ impl ContentTaker {
         };
         loop {
             match self.volumes.check_or_wait(check()).await.transpose()? {
-                Some(true) if volume.large_files().is_retained(&head) => {
+                Some(true) if volume.large.is_retained(&head) => {
                     return Ok(TakeAnswer::Kept);
                 }
                 Some(_) => return Ok(TakeAnswer::Fetching(self.transfers.status().bytes_done)),
@@ -168,14 +168,14 @@ impl ContentTaker {
             .holdings
             .find_head(volume, &offer.content)
             .ok_or_else(|| CommandError::failed("it has another manifest for that content"))?;
-        let manifest = volume.large_files().manifest_head(&head)?;
+        let manifest = volume.large.manifest_head(&head)?;
         if !is_object {
-            volume.remover().check_large_not_purged(&manifest.sha256)?;
+            volume.remover.check_large_not_purged(&manifest.sha256)?;
         }
         let is_complete = own_holding(volume, &head) != CopyHolding::Incomplete;
         let mut running = self.transfers.status().downloads.into_iter();
         if !is_complete && !running.any(|download| download.head == head) {
-            let missing = volume.large_files().missing_chunks(&head, usize::MAX)?;
+            let missing = volume.large.missing_chunks(&head, usize::MAX)?;
             let bytes: u64 = missing
                 .iter()
                 .map(|missing| u64::from(missing.chunk.len))
@@ -190,10 +190,10 @@ impl ContentTaker {
             .and_then(|index| index.insert_heads([head].into_iter()))
             .map_err(std::io::Error::other)?;
         if offer.is_upload {
-            let _eviction_guard = volume.large_files().block_eviction();
-            volume.note_upload(manifest.sha256);
+            let _eviction_guard = volume.large.block_eviction();
+            volume.expiry.note_upload(manifest.sha256);
         }
-        volume.large_files().unmark_cached(&[head])?;
+        volume.large.unmark_cached(&[head])?;
         if !is_complete {
             let purpose = if offer.is_current {
                 DownloadPurpose::Rebalance
@@ -203,7 +203,7 @@ impl ContentTaker {
             let base = offer
                 .base
                 .map(Oid::from)
-                .filter(|base| volume.large_files().is_retained(base));
+                .filter(|base| volume.large.is_retained(base));
             self.transfers
                 .keep_for(purpose, volume.name(), vec![(head, base)]);
         }

@@ -76,9 +76,9 @@ fn list_units(
         src,
         state: &view.state,
     };
-    let mut groups = GroupFinder::new(at, volume.large_files());
+    let mut groups = GroupFinder::new(at, &volume.large);
     let mut stores = StoreFinder::new(at);
-    let mut resolver = ViewPathResolver::new(volume, view);
+    let mut resolver = ViewPathResolver::new(&volume.store, view);
     let mut path_of = |id: FileId| -> VolumeResult<VolumePath> {
         let bytes = resolver.path(id)?.unwrap_or_default();
         Ok(VolumePath::new(&bytes)?)
@@ -206,7 +206,7 @@ impl WholeVersionSearch<'_> {
             } else if self.volume.check_readable(entry.kind, entry.blob).is_err() {
                 return Ok(false);
             } else if entry.kind == FileKind::Large {
-                let Ok(manifest) = self.volume.large_files().manifest_head(&entry.blob) else {
+                let Ok(manifest) = self.volume.large.manifest_head(&entry.blob) else {
                     return Ok(false);
                 };
                 let kind = ContentKind::OldVersion;

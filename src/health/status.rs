@@ -43,7 +43,7 @@ pub(crate) fn has_shadowed_entry(v: &Volume) -> bool {
 /// Says where the folders show something earlier, because newer content has not arrived.
 fn describe_holds(volume: &Volume) -> Vec<String> {
     let name = volume.name();
-    let held = match volume.holds().held_paths() {
+    let held = match volume.holds.held_paths() {
         Ok(held) => held,
         Err(error) => {
             return vec![format!(
@@ -77,10 +77,10 @@ fn describe_holds(volume: &Volume) -> Vec<String> {
 /// Returns the path of a file that has a version of large content now.
 fn find_path_of_content(volume: &Volume, head: Oid) -> Option<String> {
     let found = volume
-        .large_files()
+        .large
         .with_file_list(|files| files.heads().find(|(_, own)| *own == head));
     let (id, _) = found.ok()??;
-    let path = ViewPathResolver::new(volume, &volume.view())
+    let path = ViewPathResolver::new(&volume.store, &volume.view())
         .path(id)
         .ok()??;
     Some(String::from_utf8_lossy(&path).into_owned())
@@ -91,6 +91,7 @@ fn describe_unsearched_dirs(volume: &Volume) -> Vec<String> {
     let dirs = volume.list_unsearched_dirs();
     let has_purges = || {
         volume
+            .remover
             .removals()
             .is_ok_and(|removals| !removals.purges.is_empty())
     };
@@ -356,7 +357,7 @@ impl HealthService {
             behind,
             incomplete: self.volumes.is_awaited(v.name()),
             local,
-            journal: match v.journal().poisoned() {
+            journal: match v.journal.poisoned() {
                 None => "ok".to_owned(),
                 Some(why) => format!("poisoned: {why}"),
             },

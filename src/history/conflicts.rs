@@ -46,7 +46,7 @@ fn refuse_database_with_journal(
                 .filter(|entry| !entry.name.as_bytes().ends_with(sqlite::SHARED_MEMORY));
             let has_ended = |sidecar: &SnapshotEntry| {
                 let start = if sidecar.kind == FileKind::Large {
-                    let large = volume.large_files();
+                    let large = &volume.large;
                     large
                         .read_large(&sidecar.blob, 0, sqlite::JOURNAL_HEADER_BYTES)
                         .ok()
@@ -233,7 +233,7 @@ impl HistoryService {
                 Some(_) => fs::write(&file, b""),
                 None if e.kind == FileKind::Large => {
                     let to = fs::File::create(&file)?;
-                    v.large_files().fetch_and_copy(&e.blob, &to)?;
+                    v.large.fetch_and_copy(&e.blob, &to)?;
                     Ok(())
                 }
                 None => fs::write(&file, past.bytes(&e.blob)?.as_slice()),
@@ -257,7 +257,7 @@ impl HistoryService {
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
         let history = self.volumes.history(&v);
         let read = || history.merges(&history_tip(&v.view()), v.name().as_str(), limit);
-        let mut found = v.repo().read_across_prunes(read)?;
+        let mut found = v.repo.read_across_prunes(read)?;
         let names = self.members.names();
         for s in found.merges.iter_mut().flat_map(|m| &mut m.sides) {
             use_current_name(&mut s.name, &s.node, &names);

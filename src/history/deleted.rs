@@ -126,7 +126,7 @@ impl HistoryService {
         let mut wider = query.clone();
         let mut list = loop {
             let read = || history.deleted_files(&history_tip(&volume.view()), &wider);
-            let list = volume.repo().read_across_prunes(read)?;
+            let list = volume.repo.read_across_prunes(read)?;
             let missed = list
                 .files
                 .iter()
@@ -183,14 +183,14 @@ impl HistoryService {
         heads: impl Iterator<Item = Oid>,
     ) -> HashSet<Oid> {
         let is_lacking = |head: &Oid| {
-            !volume.large_files().has_expired(head)
+            !volume.large.has_expired(head)
                 && volume
-                    .large_files()
+                    .large
                     .missing_chunks(head, 1)
                     .is_ok_and(|missing| !missing.is_empty())
         };
         let name = |head| {
-            let sha256 = volume.large_files().manifest_head(&head).ok()?.sha256;
+            let sha256 = volume.large.manifest_head(&head).ok()?.sha256;
             Some(ContentName::of(&InventoryItem::new(
                 volume,
                 ContentKind::OldVersion,
@@ -232,7 +232,7 @@ impl HistoryService {
         let history = self.volumes.history(&volume);
         let find =
             || history.last_state(&history_tip(&volume.view()), &of.path, &is_transient_path);
-        let last = volume.repo().read_across_prunes(find)?;
+        let last = volume.repo.read_across_prunes(find)?;
         let at = last.revision;
         let mut report = self.restore(&RestoreCommand::new(of, at))?;
 

@@ -102,7 +102,7 @@ fn split_run(volume: &Volume, run: Vec<AuthoredCommit>) -> VolumeResult<Vec<Entr
 
 /// Returns whether git sees a change at or below a path in a run. That costs far less than comparing records.
 fn touches_path(volume: &Volume, run: &[AuthoredCommit], path: &VolumePath) -> VolumeResult<bool> {
-    let repo = &**volume.repo();
+    let repo = &*volume.repo;
     let names = path.names();
     let find = |content: Option<Oid>| -> VolumeResult<_> {
         let Some(content) = content else {
@@ -156,13 +156,13 @@ fn add_commit(
     scope: &HistoryScope,
     transitions: &mut EntryTransitions,
 ) -> VolumeResult<bool> {
-    let old = volume.view_of(&commit.parents)?;
-    let new = volume.view_of(&[commit.record])?;
+    let old = volume.store.view_of(&commit.parents)?;
+    let new = volume.store.view_of(&[commit.record])?;
     let mut hidden = None;
     if scope.hides_ignored {
         let heads = old.heads.iter().chain(new.heads.iter());
         let past = Vec::from_iter(heads.filter_map(|head| head.content));
-        let filter = volume.export().clone_filter(&volume.view(), &past)?;
+        let filter = volume.export.clone_filter(&volume.view(), &past)?;
         hidden = Some(HiddenPaths::new(filter));
     }
     let mut is_shown = |file: &FileAppearance| -> VolumeResult<bool> {
@@ -209,7 +209,7 @@ fn no_such_entry() -> CommandError {
 
 /// Finds the entry that ends with the commit whose id starts with `name`.
 pub(super) fn find_entry(volume: &Volume, name: &str) -> CommandResult<EntryCommits> {
-    let repo = volume.repo();
+    let repo = &volume.repo;
     let mut ids = repo.find_by_prefix(name).map_err(VolumeError::from)?;
     ids.retain(|id| git_commit::read(&**repo, id).is_ok());
     if ids.len() > 1 {
@@ -385,7 +385,7 @@ impl HistoryService {
             })?;
             Ok(entries)
         };
-        let mut entries = volume.repo().read_across_prunes(read)?;
+        let mut entries = volume.repo.read_across_prunes(read)?;
 
         if entries.len() < wanted && !scope.is_for_token {
             let history = self.volumes.history(&volume);

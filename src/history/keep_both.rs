@@ -98,7 +98,7 @@ impl HistoryService {
         report: &mut ChangeReport,
     ) -> CommandResult<()> {
         use_current_name(&mut copy.name, &copy.node, &self.members.names());
-        let local_paths = volume.local_paths()?;
+        let local_paths = volume.local_rules.paths()?;
         let path = report.path.clone();
         let (dir, name) = split(&path)?;
         let own = volume.clone();
@@ -126,7 +126,7 @@ impl HistoryService {
                     break (new_name, new_path);
                 }
             };
-            let filter = own.export().clone_filter(view, &[])?;
+            let filter = own.export.clone_filter(view, &[])?;
             let is_directory = !entry.dirs.is_empty();
             if filter.hides_path(&path, is_directory)?
                 && !filter.hides_path(&new_path, is_directory)?

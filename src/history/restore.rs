@@ -87,10 +87,10 @@ impl RestorableContent {
         if !entry.kind.has_bytes() {
             return None;
         }
-        if let Err(VolumeError::Purged) = volume.remover().check_not_purged(entry.kind, blob) {
+        if let Err(VolumeError::Purged) = volume.remover.check_not_purged(entry.kind, blob) {
             return Some(SkipReason::Purged);
         }
-        if matches!(volume.repo().has(&blob), Ok(false)) && self.past.bytes(&blob).is_err() {
+        if matches!(volume.repo.has(&blob), Ok(false)) && self.past.bytes(&blob).is_err() {
             return Some(SkipReason::Expired);
         }
         if self.damaged.contains(&blob) || self.read_pointer(entry).is_some() {
@@ -235,7 +235,7 @@ fn list_damaged_blobs(volume: &Volume, plan: &RestorePlan) -> HashSet<Oid> {
     let mut blobs: HashSet<Oid> = small.filter_map(|change| change.blob()).collect();
 
     // A merged text may be in no pack. The plan stores it.
-    let repo = volume.repo();
+    let repo = &volume.repo;
     blobs.retain(|blob| {
         !matches!(repo.has(blob), Ok(false)) && repo.get(blob, ObjectKind::Blob).is_err()
     });
@@ -252,7 +252,7 @@ fn verify_large(
     let mut verdicts = HashMap::new();
     let mut lacking = Vec::new();
     for head in heads {
-        let verdict = match volume.large_files().manifest_head(&head) {
+        let verdict = match volume.large.manifest_head(&head) {
             Ok(_) if holdings::retain_if_intact(volume, &head) => None,
             // Other members may be deleting their copies at this moment.
             Ok(_) if expired.contains(&head) => Some(SkipReason::Expired),
@@ -314,7 +314,7 @@ fn refuse_filtered_tree(
 ) -> CommandResult<()> {
     let commit = past
         .plain_commit()
-        .map(|id| git_commit::read(&**volume.repo(), &id));
+        .map(|id| git_commit::read(&*volume.repo, &id));
     let is_filtered = commit.is_some_and(|read| read.is_ok_and(|commit| commit.is_by_node()));
     if is_filtered
         && past
@@ -351,14 +351,14 @@ impl HistoryService {
         let past = if past.plain_commit().is_some()
             && past.find(&path)?.is_some_and(|entry| entry.dir.is_some())
         {
-            (past.map_tree(|stage, tree| volume.export().tree_as_in_folder(stage, tree)))?
+            (past.map_tree(|stage, tree| volume.export.tree_as_in_folder(stage, tree)))?
         } else {
             past
         };
         let unprotected = list_unprotected(&volume, &past, &path)?.into_iter();
         let mut barred =
             HashMap::from_iter(unprotected.map(|entry| (key_of(&entry), SkipReason::Unprotected)));
-        for local in volume.local_paths()? {
+        for local in volume.local_rules.paths()? {
             if path.starts_with(&local) {
                 return Err(refusal(&path, &spec, SkipReason::Local));
             }
@@ -414,9 +414,9 @@ impl HistoryService {
             self.surveyor.refresh_expired(volume)?;
         }
 
-        let has_expired = |head: &Oid| volume.large_files().has_expired(head);
+        let has_expired = |head: &Oid| volume.large.has_expired(head);
         let expired: HashSet<Oid> = heads.iter().copied().filter(has_expired).collect();
-        let holds = heads.iter().map(|head| volume.hold_content(*head));
+        let holds = heads.iter().map(|head| volume.expiry.hold_content(*head));
         Ok((holds.collect(), verify_large(self, volume, heads, &expired)))
     }
 

@@ -165,10 +165,10 @@ fn refuse_local_obstacle(
 pub(super) fn find_loss(volume: &Volume, kind: FileKind, blob: Oid) -> Option<SkipReason> {
     if !kind.has_bytes() {
         None
-    } else if volume.remover().check_not_purged(kind, blob).is_err() {
+    } else if volume.remover.check_not_purged(kind, blob).is_err() {
         Some(SkipReason::Purged)
     } else {
-        matches!(volume.repo().has(&blob), Ok(false)).then_some(SkipReason::Expired)
+        matches!(volume.repo.has(&blob), Ok(false)).then_some(SkipReason::Expired)
     }
 }
 
@@ -306,7 +306,7 @@ fn commit_choice(
     place: StorePlace,
     side: Option<StoreSide>,
 ) -> CommandResult<ChangeReport> {
-    let local_paths = volume.local_paths()?;
+    let local_paths = volume.local_rules.paths()?;
     let own = volume.clone();
     commit_plan(volume, &place.path.clone(), move |view, stage, mint| {
         let now = history_tip(view);

@@ -224,11 +224,11 @@ impl HistoryService {
                 .hint("choose another entry, or change the files themselves"));
         }
 
-        let local_paths = HashSet::from_iter(volume.local_paths()?);
+        let local_paths = HashSet::from_iter(volume.local_rules.paths()?);
         Ok(UndoPlanner {
             history: self.volumes.history(&volume),
             transitions: commits.read_transitions(&volume)?,
-            before: volume.view_of(&commits.commits[0].parents)?,
+            before: volume.store.view_of(&commits.commits[0].parents)?,
             local_paths,
             unreadable: HashMap::new(),
             secured: None,
@@ -256,7 +256,7 @@ impl HistoryService {
         let mut large = BTreeSet::new();
         for file in wanted.filter_map(FileReversal::new_content) {
             let (kind, blob) = file.content;
-            let is_damaged = || volume.repo().get(&blob, ObjectKind::Blob).is_err();
+            let is_damaged = || volume.repo.get(&blob, ObjectKind::Blob).is_err();
             if kind == FileKind::Large {
                 large.insert(blob);
             } else if kind.has_bytes() && file.staged.is_none() && is_damaged() {

@@ -37,10 +37,8 @@ pub(super) fn list_unprotected(
 ) -> CommandResult<Vec<SnapshotEntry>> {
     let view = volume.view();
     let mut filters = FilterPair {
-        past: volume
-            .export()
-            .past_filter(&view, &past.content_commits()?)?,
-        present: volume.export().clone_filter(&view, &[])?,
+        past: volume.export.past_filter(&view, &past.content_commits()?)?,
+        present: volume.export.clone_filter(&view, &[])?,
     };
     // The restore brings back the rules below the path, but not those above it.
     let mut lacks_rules_above = false;

@@ -37,7 +37,7 @@ pub(crate) fn complete(
     limit: usize,
 ) -> CommandResult<()> {
     let now = history_tip(&volume.view());
-    let times = volume.commit_times();
+    let times = volume.store.commit_times();
     for entry in entries.iter_mut() {
         if let Ok(id) = Oid::from_hex(entry.id.as_bytes()) {
             entry.time = history.content_time(&id)?.unwrap_or(entry.time);
@@ -99,7 +99,7 @@ pub(crate) async fn log(
         .env("PATH", std::env::var_os("PATH").unwrap_or_default())
         .env("GIT_CONFIG_NOSYSTEM", "1")
         .arg("--git-dir")
-        .arg(v.repo().path())
+        .arg(v.repo.path())
         .args(["log", "--parents", "--format=%H%x00%P%x00%at%x00%an%x00%s"])
         .arg(format!(
             "--max-count={}",
@@ -220,7 +220,7 @@ impl HistoryService {
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
         let history = self.volumes.history(&v);
         let read = || history.file_log(&history_tip(&v.view()), path, limit);
-        let mut events = match v.repo().read_across_prunes(read) {
+        let mut events = match v.repo.read_across_prunes(read) {
             Ok(events) => events,
             Err(HistoryError::NotFile(_)) => return Ok(None),
             Err(e) => return Err(e.into()),

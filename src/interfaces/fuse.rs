@@ -101,7 +101,7 @@ impl Filesystem for FuseAdapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         self.negotiate_capabilities(config);
         let mount = Arc::downgrade(&self.shared);
-        self.fs.volume().add_close_source(mount);
+        self.fs.volume().mounts.add_close_source(mount);
         Ok(())
     }
 

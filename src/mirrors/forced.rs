@@ -97,7 +97,7 @@ impl<'a> ForcedPushGuard<'a> {
         let find = move |volume: &Volume| -> VolumeResult<TagValues> {
             let mut dropped = TagValues::new();
             for (name, id) in tags {
-                if let Some(commit) = peeled_commit(&**volume.repo(), id)?
+                if let Some(commit) = peeled_commit(&*volume.repo, id)?
                     && matches!(volume.relation_to(commit)?, UpstreamRelation::Replaced(_))
                 {
                     dropped.insert(name, id);

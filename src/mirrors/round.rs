@@ -114,7 +114,7 @@ impl<'a> MirrorRound<'a> {
         let is_cut = local.is_cut;
         let explain = |error| if is_cut { cut::explain(error) } else { error };
         let remote = MirrorRemote {
-            repo: volume.repo().path(),
+            repo: volume.repo.path(),
             address: &self.mirror.address,
             scratch: &this.options.state.join("tmp"),
             retry_after_s: self.retry_after_s.clone(),
@@ -374,20 +374,20 @@ impl<'a> MirrorRound<'a> {
         let read = self.with_volume(volume, move |volume| {
             let published = publishes.then(|| volume.publish_main()).transpose()?;
             let view = volume.view();
-            let table = volume.store().ref_table(&view)?;
+            let table = volume.store.ref_table(&view)?;
             let tags = table
                 .visible
                 .iter()
                 .filter(|(name, _)| name.starts_with(TAGS));
             let refs = PublishedRefs {
-                branch: volume.pushes().decided_branch()?,
-                commit: published.unwrap_or_else(|| volume.repo().get_ref(&table.default)),
+                branch: volume.pushes.decided_branch()?,
+                commit: published.unwrap_or_else(|| volume.repo.get_ref(&table.default)),
                 tags: tags.map(|(name, tag)| (name.clone(), tag.to)).collect(),
-                is_cut: !volume.removals()?.points.is_empty(),
+                is_cut: !volume.remover.removals()?.points.is_empty(),
             };
             // git reads only packs, and a tag may have arrived just now.
             volume.flush_held()?;
-            let is_stored = view.commit.map(|id| volume.repo().has(&id)).transpose()?;
+            let is_stored = view.commit.map(|id| volume.repo.has(&id)).transpose()?;
             Ok((refs, is_stored == Some(false)))
         });
         let (refs, is_outdated) = read.await?;
@@ -447,8 +447,8 @@ impl<'a> MirrorRound<'a> {
             .chain(tip)
             .collect();
         let missing = self.with_volume(volume, move |volume| {
-            let lease = volume.repo().lease();
-            wants.retain(|id| !volume.repo().has(id).unwrap_or(false));
+            let lease = volume.repo.lease();
+            wants.retain(|id| !volume.repo.has(id).unwrap_or(false));
             Ok((wants, lease))
         });
         let (missing, _lease) = missing.await?;
@@ -461,7 +461,7 @@ impl<'a> MirrorRound<'a> {
 
             let dir = objects.path().to_owned();
             let purged =
-                self.with_volume(volume, move |volume| volume.remover().find_purged_in(&dir));
+                self.with_volume(volume, move |volume| volume.remover.find_purged_in(&dir));
             if let Some(blob) = purged.await? {
                 return Err(MirrorError(format!(
                     "the server's history has content that was purged (blob {blob}), so nothing \
@@ -513,7 +513,7 @@ impl<'a> MirrorRound<'a> {
         }
 
         let proposal = WriteProposal::new("push", volume.name(), "mirror");
-        let proposal = proposal.with_refs(&updates, volume.repo().path(), None);
+        let proposal = proposal.with_refs(&updates, volume.repo.path(), None);
         let verdict = self.service.approval.before_accept(&proposal).await;
         verdict.map_err(|why| MirrorError(format!("--before-accept refuses the pull: {why}")))?;
         let tips = updates.iter().filter_map(|update| update.new).collect();

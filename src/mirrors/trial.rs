@@ -30,7 +30,8 @@ pub(super) async fn check_against_cut(
     change: &mut MirrorChange,
 ) -> CommandResult<()> {
     let volume = service.volumes.get(&mirror.setting.volume);
-    let removals = service.blocking(move |_| Ok(volume.and_then(|volume| volume.removals().ok())));
+    let removals =
+        service.blocking(move |_| Ok(volume.and_then(|volume| volume.remover.removals().ok())));
     if removals
         .await?
         .is_none_or(|removals| removals.points.is_empty())

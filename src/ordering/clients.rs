@@ -100,12 +100,10 @@ impl OrderingService {
         volume: &Arc<Volume>,
         lease: LeaseId,
     ) -> ClientResult<()> {
-        if volume.ordered().has_changes(lease) && self.holds(lease) {
+        if volume.ordered.has_changes(lease) && self.holds(lease) {
             let flush = |_: &Arc<Self>, volume: &Arc<Volume>| {
-                let withdrawals = volume.ordered().board().withdrawal_count();
-                Ok(volume
-                    .ordered()
-                    .flush(withdrawals, FlushScope::ClosedFiles)?)
+                let withdrawals = volume.ordered.board().withdrawal_count();
+                Ok(volume.ordered.flush(withdrawals, FlushScope::ClosedFiles)?)
             };
             let _the_voters_decide = self.blocking_with(volume, flush).await;
         }

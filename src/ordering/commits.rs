@@ -125,9 +125,9 @@ impl CommitCourier {
         if_incomplete: IncompletePacks,
     ) -> CommandResult<bool> {
         self.blocking_with(volume, move |this, volume| {
-            let _no_prune = volume.repo().lease();
+            let _no_prune = volume.repo.lease();
             ReplicationService::store_unannounced_packs(volume, &request.packs);
-            let is_here = |head: &OrderedHead| volume.repo().has(&head.id).unwrap_or(false);
+            let is_here = |head: &OrderedHead| volume.repo.has(&head.id).unwrap_or(false);
             if if_incomplete == IncompletePacks::GiveUp && !request.heads.iter().all(is_here) {
                 return Ok(false);
             }
@@ -136,26 +136,22 @@ impl CommitCourier {
             request
                 .heads
                 .iter()
-                .for_each(|head| volume.ordered().keep_proposal(from, head.id));
+                .for_each(|head| volume.ordered.keep_proposal(from, head.id));
             let manifests = Vec::from_iter(request.large.iter().copied().map(Oid::from));
             if let Some(proposal) = request.heads.last() {
-                volume
-                    .ordered()
-                    .keep_proposed_content(*proposal, &manifests);
+                volume.ordered.keep_proposed_content(*proposal, &manifests);
             }
             for manifest in &manifests {
                 // A retained file outside the view would be dropped before the commit is admitted.
-                volume
-                    .large_files()
-                    .mark_cached_unless_retained(&[*manifest])?;
-                volume.large_files().fetch_all(manifest)?;
+                volume.large.mark_cached_unless_retained(&[*manifest])?;
+                volume.large.fetch_all(manifest)?;
             }
             if !request.large.is_empty() {
                 volume.chunks()?.flush().map_err(CommandError::failed)?;
             }
             volume
-                .journal()
-                .sync(volume.journal().last())
+                .journal
+                .sync(volume.journal.last())
                 .map_err(CommandError::failed)?;
             Ok(true)
         })
@@ -197,11 +193,11 @@ impl CommitCourier {
             return Ok(true);
         }
         self.blocking_with(volume, move |this, volume| {
-            let _no_prune = volume.repo().lease();
+            let _no_prune = volume.repo.lease();
             let stored = missing
                 .iter()
                 .map(|head| head.id)
-                .filter(|id| volume.repo().has(id).unwrap_or(false));
+                .filter(|id| volume.repo.has(id).unwrap_or(false));
             let stored = Vec::from_iter(stored);
             if !stored.is_empty() {
                 volume.admit(stored)?;

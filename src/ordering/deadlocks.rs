@@ -33,7 +33,7 @@ impl OrderingService {
     fn list_long_waits(&self) -> Vec<(Arc<Volume>, WaitingLocker)> {
         let mut waits = Vec::new();
         for volume in self.volumes.all() {
-            for locker in volume.ordered().board().list_waiting_lockers() {
+            for locker in volume.ordered.board().list_waiting_lockers() {
                 if locker.since + WAIT_MIN <= clock::since_boot() {
                     waits.push((volume.clone(), locker));
                 }
@@ -49,7 +49,7 @@ impl OrderingService {
         let locks = Vec::from_iter(
             volumes
                 .iter()
-                .flat_map(|volume| volume.ordered().list_locks()),
+                .flat_map(|volume| volume.ordered.list_locks()),
         );
         let mut nested = Vec::new();
         for (volume, locker) in self.list_long_waits() {
@@ -101,7 +101,7 @@ impl OrderingService {
         }
         all.extend(own.iter().map(|nested| nested.wait));
         for nested in own.iter().filter(|nested| nested.wait.must_fail(&all)) {
-            nested.volume.ordered().board().end_deadlock(&nested.locker);
+            nested.volume.ordered.board().end_deadlock(&nested.locker);
         }
         Ok(())
     }

@@ -110,7 +110,7 @@ impl LeaseKeeper {
     }
 
     fn board(&self) -> &LeaseBoard {
-        self.volume.ordered().board()
+        self.volume.ordered.board()
     }
 
     pub(super) fn inspect<T>(&self, read: impl FnOnce(&LeaseTenure, Duration) -> T) -> Option<T> {
@@ -122,7 +122,7 @@ impl LeaseKeeper {
     }
 
     fn has_changes(&self) -> bool {
-        self.volume.ordered().has_changes(self.directory.lease)
+        self.volume.ordered.has_changes(self.directory.lease)
     }
 
     /// Returns the latest holder of the lease that this node knows of.
@@ -322,8 +322,7 @@ impl LeaseKeeper {
     async fn catch_up_and_set_aside(self: &Arc<Self>, state: &LeaseState) -> GroupResult<()> {
         self.catch_up(state).await?;
 
-        let done =
-            self.blocking(|this| Ok(this.volume.ordered().set_aside(this.directory.lease)?));
+        let done = self.blocking(|this| Ok(this.volume.ordered.set_aside(this.directory.lease)?));
         done.await.map_err(|error| {
             format!("the unaccepted changes cannot be set aside: {}", error.what)
         })?;
@@ -363,7 +362,7 @@ impl LeaseKeeper {
         self.update(|tenure, _| tenure.grant(state.fence, asked_at));
         let granted_at = clock::since_boot();
         let mut done = self.catch_up(state).await;
-        if done.is_ok() && self.volume.ordered().has_lost_answers() {
+        if done.is_ok() && self.volume.ordered.has_lost_answers() {
             done = self.catch_up_and_set_aside(state).await;
         }
         // Waiting for the previous holder's locks does not count as a cost of the handover.
@@ -432,14 +431,14 @@ impl LeaseKeeper {
 
     /// Waits until the voters have all changes of the directory.
     async fn flush(self: &Arc<Self>) -> CommandResult<()> {
-        if !self.has_changes() && !self.volume.ordered().has_proposal() {
+        if !self.has_changes() && !self.volume.ordered.has_proposal() {
             return Ok(());
         }
         self.blocking(|this| {
             let withdrawals = this.board().withdrawal_count();
             Ok(this
                 .volume
-                .ordered()
+                .ordered
                 .flush(withdrawals, FlushScope::AllFiles)?)
         })
         .await
@@ -530,9 +529,8 @@ impl LeaseKeeper {
         let lease = self.directory.lease;
         let began = clock::since_boot();
         loop {
-            let enter = move |this: &Arc<Self>| {
-                Ok(this.volume.ordered().board().enter(lease, WISH_TIME)?)
-            };
+            let enter =
+                move |this: &Arc<Self>| Ok(this.volume.ordered.board().enter(lease, WISH_TIME)?);
             let guard = self.blocking(enter).await?;
             let _moving = self.moving.lock().await;
             drop(guard);

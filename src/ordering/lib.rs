@@ -153,7 +153,7 @@ impl OrderingService {
     /// Tells a volume which directories are ordered. The call precedes every other use of the volume. Blocking.
     pub fn attach(&self, volume: &Volume) -> cellfs_volume::VolumeResult<()> {
         let config = self.config();
-        let ordered = volume.ordered();
+        let ordered = &volume.ordered;
         let voted = ordered.voted_paths();
         let is_voter = config
             .as_ref()
@@ -195,7 +195,7 @@ impl OrderingService {
         let mut leases = BTreeSet::new();
         let mut names = BTreeSet::new();
         for volume in self.volumes.all() {
-            let directories = volume.ordered().directories();
+            let directories = volume.ordered.directories();
             for directory in &directories {
                 leases.insert(directory.lease);
                 let is_running = |(keeper, task): &(Arc<LeaseKeeper>, tokio::task::AbortHandle)| {

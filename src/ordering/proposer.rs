@@ -26,13 +26,13 @@ const FAILURE_PATIENCE: Duration = Duration::from_secs(5);
 const LEASE_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(courier: Arc<CommitCourier>, volume: Arc<Volume>) {
-    let board = volume.ordered().board();
+    let board = volume.ordered.board();
     let mut failing_since = None;
     let mut pause = Duration::ZERO;
     loop {
         let mut stirred = pin!(board.stirred.notified());
         stirred.as_mut().enable();
-        if !volume.ordered().has_proposal() {
+        if !volume.ordered.has_proposal() {
             failing_since = None;
             stirred.await;
             continue;
@@ -55,12 +55,12 @@ pub(super) async fn run(courier: Arc<CommitCourier>, volume: Arc<Volume>) {
 
 /// Runs one round. Returns `false` if a keeper has to get a lease back first.
 async fn propose(courier: &Arc<CommitCourier>, volume: &Arc<Volume>) -> GroupResult<bool> {
-    let board = volume.ordered().board();
+    let board = volume.ordered.board();
     let group = &courier.group;
     let snapshot = courier.blocking_with(volume, |_, volume| {
         Ok((
-            volume.ordered().snapshot()?,
-            volume.ordered().has_lost_answers(),
+            volume.ordered.snapshot()?,
+            volume.ordered.has_lost_answers(),
         ))
     });
     let (Some(snapshot), false) = snapshot.await.map_err(|error| error.what)? else {

@@ -132,7 +132,7 @@ impl OrderingService {
             let pids = Vec::from_iter(
                 keeper
                     .volume
-                    .ordered()
+                    .ordered
                     .list_lost_lockers()
                     .iter()
                     .map(u32::to_string),
@@ -187,8 +187,8 @@ None => format!("--volume {name} {}", dir.for_shell()),
     /// Warns of local paths in ordered directories. Blocking.
     pub(super) fn describe_local_paths(&self, volume: &Volume) -> Option<String> {
         let directories =
-            Some(volume.ordered().directories()).filter(|directories| !directories.is_empty())?;
-        let mut paths = volume.local_paths().ok()?.into_iter();
+            Some(volume.ordered.directories()).filter(|directories| !directories.is_empty())?;
+        let mut paths = volume.local_rules.paths().ok()?.into_iter();
         let path = paths.find(|path| {
             directories
                 .iter()

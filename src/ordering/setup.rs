@@ -75,7 +75,7 @@ impl OrderingService {
         self.blocking_with(&volume, move |_, volume| {
             volume.flush_path(&path)?;
             volume.flush_held()?;
-            match volume.ordered().find_obstacle(&path)? {
+            match volume.ordered.find_obstacle(&path)? {
                 Some(why) => Err(CommandError::failed(why)),
                 None => Ok(volume.view().heads.iter().map(OrderedHead::from).collect()),
             }
@@ -155,7 +155,7 @@ impl OrderingService {
             },
         )
         .await?;
-        if !volume.ordered().has_directory(&directory.path)? {
+        if !volume.ordered.has_directory(&directory.path)? {
             return Err(CommandError::failed(format!(
                 "/{} was moved or deleted meanwhile",
                 directory.path

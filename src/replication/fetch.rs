@@ -130,7 +130,7 @@ pub(crate) async fn fetch(
     }
 
     // A spool of a member that had yet to purge may have purged content, so none is left lying.
-    if done.is_ok() && !spool::list(&volume.repo().unfinished_dir()).is_empty() {
+    if done.is_ok() && !spool::list(&volume.repo.unfinished_dir()).is_empty() {
         let own = volume.clone();
         let _next_time = tasks::spawn_blocking(move || discard_overtaken_spools(&own)).await;
     }
@@ -162,9 +162,9 @@ pub(crate) async fn fetch(
 
 /// Removes the spools whose heads have arrived in another way. Blocking.
 fn discard_overtaken_spools(volume: &Volume) {
-    let _lease = volume.repo().lease();
+    let _lease = volume.repo.lease();
     let view = volume.view();
-    for path in spool::list(&volume.repo().unfinished_dir()) {
+    for path in spool::list(&volume.repo.unfinished_dir()) {
         let is_known = |head: &HeadAnnouncement| {
             view.contains(&[Dot {
                 branch: head.branch,
@@ -210,7 +210,7 @@ fn admit_inline_packs(
     want: Vec<WantedHead>,
     under_way: &FetchHandle,
 ) -> Result<Vec<HeadAnnouncement>, FetchError> {
-    let _lease = volume.repo().lease();
+    let _lease = volume.repo.lease();
     let mut here = Vec::new();
     let mut rest = Vec::new();
     for WantedHead { head, pack } in want {
@@ -243,17 +243,17 @@ fn store_inline_pack(
     head: &HeadAnnouncement,
     purpose: FetchPurpose,
 ) -> Result<VerifiedHeads, FetchError> {
-    let repo = &**volume.repo();
+    let repo = &*volume.repo;
     if repo.has(&head.id).unwrap_or(false) {
         return Ok(exchange::verify_heads(repo, volume.cache(), &[head])?);
     }
     let (objects, judged) = exchange::verify_pack(&pack, repo, volume.cache(), &[head])?;
-    let arrived = MemoryStore::over(volume.repo().clone());
+    let arrived = MemoryStore::over(volume.repo.clone());
     for each in &objects.0 {
         arrived.insert(each.id, each.object.clone());
     }
     purpose.screen(volume, &arrived, &judged.valid)?;
-    volume.store().hold(pack, objects)?;
+    volume.store.hold(pack, objects)?;
     Ok(judged)
 }
 
@@ -272,10 +272,10 @@ impl FetchPurpose {
         objects: &dyn ObjectStore,
         heads: &[Oid],
     ) -> Result<ReceivedRemovals, VolumeError> {
-        match volume.remover().screen_heads(objects, heads) {
+        match volume.remover.screen_heads(objects, heads) {
             // The author can apply a purge only to an accepted commit. Whoever admits it does so too.
             Err(VolumeError::PredatesPurge) if self == Self::Store => Ok(ReceivedRemovals {
-                objects: volume.removals()?.objects.clone(),
+                objects: volume.remover.removals()?.objects.clone(),
                 predates_cut: false,
             }),
             screened => screened,
@@ -314,7 +314,7 @@ impl ReplicationService {
         heads: &[OrderedHead],
     ) -> CommandResult<()> {
         let describe = |head| describe_unsigned(volume, head);
-        let is_missing = |head: &&OrderedHead| !volume.repo().has(&head.id).unwrap_or(false);
+        let is_missing = |head: &&OrderedHead| !volume.repo.has(&head.id).unwrap_or(false);
         let want = Vec::from_iter(heads.iter().filter(is_missing).map(describe));
         if want.is_empty() {
             return Ok(());

@@ -64,7 +64,7 @@ pub(super) struct PeerFetch {
 impl PeerFetch {
     /// Fetches the closure of the wanted heads and admits the heads.
     pub(super) fn run(&self, mut want: Vec<HeadAnnouncement>) -> Result<(), FetchError> {
-        let repo = self.volume.repo();
+        let repo = &self.volume.repo;
         for path in spool::list(&repo.unfinished_dir()) {
             let _lease = repo.lease();
             let Some(spool) = FetchSpool::open(&path) else {
@@ -98,7 +98,7 @@ impl PeerFetch {
         let have = HaveSet::new(view.heads.iter().map(|h| h.id), view.seen());
         // Sequence numbers mislead the peer if two commits share a dot. Heads mislead the peer if it
         // has not received the same cuts. A request that names less gets more.
-        let nothing = (!self.volume.removals()?.is_empty()).then(HaveSet::default);
+        let nothing = (!self.volume.remover.removals()?.is_empty()).then(HaveSet::default);
         // Even a new node repeats its request, because the base of a delta may be purged or cut off.
         let by_heads = have.without_seen().unwrap_or_else(|| have.clone());
         let nothing = nothing.filter(|nothing| *nothing != by_heads);
@@ -185,7 +185,7 @@ impl PeerFetch {
         terms: StreamTerms,
     ) -> Result<(), FetchError> {
         let offered = self.ask(want, have.clone(), terms, &[])?;
-        let repo = &**self.volume.repo();
+        let repo = &*self.volume.repo;
         let _lease = repo.lease();
         let exchange::MatchedHeads { heads, is_missing } =
             exchange::match_offered_heads(repo, &offered.ids, want)?;
@@ -276,7 +276,7 @@ impl PeerFetch {
         mut slices: QuarantinedSlices,
         mut opened: OpenedStream,
     ) -> Result<(), FetchError> {
-        let repo = &**self.volume.repo();
+        let repo = &*self.volume.repo;
         let under_way = &self.under_way;
         loop {
             let OpenedStream {
@@ -310,7 +310,7 @@ impl PeerFetch {
 
     /// Makes the objects durable that only the journal has.
     fn sync_held(&self) -> io::Result<()> {
-        let store = self.volume.store();
+        let store = &self.volume.store;
         store.sync(store.last()).map_err(io::Error::other)
     }
 
@@ -321,7 +321,7 @@ impl PeerFetch {
         heads: &[&HeadAnnouncement],
     ) -> Result<(), FetchError> {
         let volume = &self.volume;
-        let repo = &**volume.repo();
+        let repo = &*volume.repo;
         let ReceivedObjects::InMemory(objects, count) = received else {
             return self.store(
                 received.into_pack(repo)?,
@@ -343,7 +343,7 @@ impl PeerFetch {
         }
         let mut batch = objects.into_batch();
         volume
-            .store()
+            .store
             .hold(batch.encode().map_err(VolumeError::from)?, batch)?;
         self.admit(judged)
     }
@@ -356,7 +356,7 @@ impl PeerFetch {
         heads: &[&HeadAnnouncement],
     ) -> Result<(), FetchError> {
         let volume = &self.volume;
-        let repo = self.volume.repo();
+        let repo = &self.volume.repo;
         self.under_way.mark_received();
         let held = slices.layered_over(repo);
         let arrived = pack.layered_over(&held);

@@ -92,8 +92,8 @@ impl<'a> ResponsePlanner<'a> {
         want: &'a [Oid],
         have: &'a HaveSet,
     ) -> io::Result<Self> {
-        let prunes = volume.repo().prune_count();
-        let withheld = volume.remover().withheld_blobs();
+        let prunes = volume.repo.prune_count();
+        let withheld = volume.remover.withheld_blobs();
         let withheld = withheld.map_err(io::Error::other)?;
         let heads = Vec::from_iter(want.iter().map(oid_to_bytes));
         let history = (own_id, volume.name(), prunes, withheld.len());
@@ -109,7 +109,7 @@ impl<'a> ResponsePlanner<'a> {
     /// Lists the slice after the one that ended at `received`.
     fn list_slice(&self, received: &[Oid]) -> Result<(SliceHeader, MissingObjects), IncomingError> {
         let slicer = HistorySlicer {
-            held: &**self.volume.repo(),
+            held: &*self.volume.repo,
             cache: self.volume.cache(),
             want: self.want,
             have: self.have,
@@ -143,7 +143,7 @@ impl<'a> ResponsePlanner<'a> {
 
         let began = Instant::now();
         let (slice, missing) = self.list_slice(received)?;
-        let plan = SendPlan::new(self.volume.repo(), &missing, uses_held_bases);
+        let plan = SendPlan::new(&self.volume.repo, &missing, uses_held_bases);
         drop(missing);
         if !slice.ends.is_empty() {
             // Each slice is planned on another thread, whose arena would keep as much again until the next upkeep.

@@ -297,7 +297,7 @@ impl ReceiptService {
         }
 
         // A power loss must not leave an empty volume without its mark.
-        let journal = volume.journal();
+        let journal = &volume.journal;
         journal.sync(journal.last()).map_err(CommandError::failed)?;
         self.volumes.note_receipt(volume)?;
         lock(&self.answers).remove(id);

@@ -119,19 +119,19 @@ fn serve(
     let want = volume.as_ref().map_or_else(Vec::new, |volume| {
         // Only a voter asks for a proposal, which can predate a cut or a purge.
         let (proposed, others): (Vec<Oid>, Vec<Oid>) =
-            want.iter().partition(|id| volume.ordered().is_proposed(id));
-        [proposed, volume.remover().servable_heads(&others)].concat()
+            want.iter().partition(|id| volume.ordered.is_proposed(id));
+        [proposed, volume.remover.servable_heads(&others)].concat()
     });
     write_ids(&mut to, &want)?;
     // Flush now to show liveness: enumerating the missing objects can be slow.
     to.flush()?;
     let mut sent = 0;
     if let Some(volume) = volume.filter(|_| !want.is_empty()) {
-        let prunes = volume.repo().prune_count();
+        let prunes = volume.repo.prune_count();
         let outcome = send_objects(service, peer, &volume, &want, request, &mut to);
         let warning = match &outcome {
             // After a prune during the request, the peer asks again.
-            Err(IncomingError::Objects(cause)) if prunes == volume.repo().prune_count() => {
+            Err(IncomingError::Objects(cause)) if prunes == volume.repo.prune_count() => {
                 Some(format!("cannot send changes to other nodes: {cause}"))
             }
             _ => None,
@@ -152,7 +152,7 @@ fn send_objects(
     request: &SliceRequest,
     to: &mut dyn Write,
 ) -> Result<u32, IncomingError> {
-    let repo = &**volume.repo();
+    let repo = &*volume.repo;
     let planner = ResponsePlanner::new(service.members.id(), volume, want, &request.have)?;
     let terms = request.terms;
     let received = Vec::from_iter(request.received.iter().copied().map(Oid::from));

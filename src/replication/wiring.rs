@@ -82,7 +82,7 @@ impl ReplicaServices {
 
     /// Gives a volume its way to wait for other members.
     pub fn connect_volume(&self, name: &VolumeName, volume: &Volume, runtime: Handle) {
-        volume.set_level_waiter(Arc::new(SyncWaiter {
+        volume.levels.connect(Arc::new(SyncWaiter {
             levels: Arc::downgrade(&self.levels),
             volume: name.clone(),
             runtime,

@@ -130,11 +130,11 @@ impl ClockWatch {
     /// Makes the times of all volumes durable. Blocking.
     pub fn save_times(&self, occasion: SaveOccasion) {
         for volume in self.volumes.all() {
-            let times = volume.commit_times();
+            let times = volume.store.commit_times();
             if occasion == SaveOccasion::Shutdown {
                 times.update(ArrivalLog::record_last_reading);
             }
-            if let Err(error) = volume.repo().save_commit_times() {
+            if let Err(error) = volume.repo.save_commit_times() {
                 tracing::warn!(volume = %volume.name(), %error, "cannot save the times of commits");
             }
         }
@@ -159,7 +159,7 @@ impl ClockWatch {
             .values_mut()
             .for_each(|skew| *skew = skew.saturating_mul(1000));
         for volume in self.volumes.all() {
-            volume.store().set_clock_skews(skews.clone());
+            volume.store.set_clock_skews(skews.clone());
         }
     }
 
@@ -191,7 +191,7 @@ impl ClockWatch {
     pub(crate) fn delays_automatic_work(&self, volume: &Volume) -> bool {
         let now_ms = clock::now_ms();
         // After a suspend, this may be the first task to see the clock.
-        let gap_end_ms = volume.commit_times().update(|log| {
+        let gap_end_ms = volume.store.commit_times().update(|log| {
             log.note_clock(clock::now_ms());
             log.gap_end_ms()
         });
@@ -207,7 +207,7 @@ impl ClockWatch {
     }
 
     fn check_leap(&self, volume: &Volume, lone_clock: LoneClock) -> Result<(), String> {
-        let leap_ms = volume.repo().commit_times().read(ArrivalLog::leap_ms);
+        let leap_ms = volume.repo.commit_times().read(ArrivalLog::leap_ms);
         let age_ms = leap_ms.and_then(|ms| clock::now_ms().checked_sub(ms));
         if age_ms.is_none_or(|ms| ms >= LEAP_DOUBT_MS) || !self.members.connected().is_empty() {
             return Ok(());

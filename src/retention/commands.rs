@@ -247,7 +247,7 @@ impl RetentionService {
         let mut counted = HashSet::new();
         let mut measure = |contents: &[&SurveyedContent]| -> VolumeResult<ContentAmount> {
             let heads = contents.iter().flat_map(|content| &content.heads);
-            let sizes = heads.map(|head| volume.count_stored_bytes(head, &mut counted));
+            let sizes = heads.map(|head| volume.large.count_stored_bytes(head, &mut counted));
             Ok(ContentAmount {
                 versions: contents.len() as u64,
                 bytes: sizes.sum::<VolumeResult<u64>>()?,

@@ -178,7 +178,8 @@ impl ExpiryService {
         volume: &Arc<Volume>,
     ) -> CommandResult<(ExpiryReport, Duration)> {
         let _pass = self.pass.lock().await;
-        volume.forget_uploads_before(clock::now_ms().saturating_sub(UPLOADS_KEPT_MS));
+        let kept_from_ms = clock::now_ms().saturating_sub(UPLOADS_KEPT_MS);
+        volume.expiry.forget_uploads_before(kept_from_ms);
         let began = Instant::now();
         let asked = self.members.connected();
         let members = asked.clone();
@@ -250,7 +251,8 @@ impl ExpiryService {
                 heads: heads_of(files),
                 all_heads: Arc::new(all_heads),
             };
-            let deleted = volume.delete_expired(&order, &self.placement.known_files(volume)?)?;
+            let known = self.placement.known_files(volume)?;
+            let deleted = volume.expiry.delete(&order, &known)?;
             report.freed.versions = deleted.len() as u64;
             if deleted.len() < order.heads.len() {
                 let why = "some of the content is in use on this node";
@@ -263,7 +265,7 @@ impl ExpiryService {
 
         // A crash may have interrupted the compaction of an earlier pass.
         if survey.has_expired_content() {
-            volume.compact_chunk_packs()?;
+            volume.large.compact_chunk_packs()?;
         }
         report.freed.bytes = before.saturating_sub(disk_use());
         Ok(())

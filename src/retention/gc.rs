@@ -19,9 +19,9 @@ fn compact_repository(
     pruned_from: Option<RepoSize>,
     expiry: ExpiryReport,
 ) -> CommandResult<VolumeGcReport> {
-    v.empty_blob_cache()?;
-    let size = gc::size(v.repo().path()).map_err(CommandError::failed)?;
-    let missing_bytes = size.bytes.saturating_sub(measure_usable(v.repo().path()));
+    v.blobs.empty_blob_cache()?;
+    let size = gc::size(v.repo.path()).map_err(CommandError::failed)?;
+    let missing_bytes = size.bytes.saturating_sub(measure_usable(v.repo.path()));
     let (done, missing_bytes) = match v.gc() {
         Ok(done) => (done, None),
         // The deletions have happened, and are what the user of a full disk has asked for.
@@ -57,11 +57,11 @@ impl RetentionService {
             let begin = Instant::now();
             // Deleting comes first, because compacting needs free space.
             let mut expiry = self.expiry.delete_expired(&v).await?;
-            let before = gc::size(v.repo().path()).map_err(CommandError::failed)?;
+            let before = gc::size(v.repo.path()).map_err(CommandError::failed)?;
             let refusal = self.cutter.cut_history(&v).await?;
             expiry.blocked = expiry.blocked.or(refusal);
             self.pruner.remove_objects(&v).await?;
-            let pruned_from = (!v.removals()?.is_empty()).then_some(before);
+            let pruned_from = (!v.remover.removals()?.is_empty()).then_some(before);
             let compact = move |_: &_| compact_repository(&v, begin, pruned_from, expiry);
             out.push(self.blocking(compact).await?);
         }

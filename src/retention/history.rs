@@ -104,7 +104,7 @@ impl HistoryCutter {
             }
         }
 
-        let times = volume.repo().commit_times();
+        let times = volume.repo.commit_times();
         let dates = plan
             .cut
             .points
@@ -131,7 +131,7 @@ impl HistoryCutter {
                 }
                 // A new cut or purge is pruned at once, even while an earlier failure backs off.
                 if !is_tick
-                    || volume.remover().has_got_awaited_room()
+                    || volume.remover.has_got_awaited_room()
                     || schedule
                         .next_prune
                         .is_none_or(|(due, _)| due <= Instant::now())
@@ -236,15 +236,15 @@ impl HistoryCutter {
             &[],
         )?;
         let usage = volume.measure_history(&plan)?;
-        let unneeded = gc::size(volume.repo().path())?
+        let unneeded = gc::size(volume.repo.path())?
             .bytes
             .saturating_sub(usage.kept_bytes + usage.ref_bytes);
         Ok(HistoryReport {
             held_by: positions::report_holds(&plan.held_by),
             refs: rule.ref_patterns.clone(),
             complete_from: volume
-                .remover()
-                .complete_from_ms(&*volume.removals()?)
+                .remover
+                .complete_from_ms(&*volume.remover.removals()?)
                 .map(|ms| ms / 1000),
             commits: plan.kept_commits,
             snapshots: plan

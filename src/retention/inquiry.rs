@@ -108,7 +108,7 @@ impl CutInquiry {
         };
         let list = move |_: &_| {
             Ok(Some(
-                volume.remover().expired_commits(&rule, clock::now_ms())?,
+                volume.remover.expired_commits(&rule, clock::now_ms())?,
             ))
         };
         self.blocking(list).await

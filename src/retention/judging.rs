@@ -37,7 +37,7 @@ impl ContentSurveyor {
         let mut members = self.members.others();
         members.retain(|member| !member.read_only && !asked.contains(&member.node));
         let name = volume.name();
-        let times = volume.commit_times().clone();
+        let times = volume.store.commit_times().clone();
         let ledger = self.presence.ledger.lock();
         let absent = members
             .iter()

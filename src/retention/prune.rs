@@ -50,7 +50,7 @@ pub struct PruneState {
 
 /// Tells the user how to finish the purges that have missed versions in the local history.
 fn warn_of_unfinished_purges(volume: &Volume, removals: &HistoryRemovals) {
-    let notes = volume.remover().local_history().unfinished_purges;
+    let notes = volume.remover.local_history().unfinished_purges;
     let unfinished = removals
         .purges
         .iter()
@@ -91,7 +91,7 @@ impl RepositoryPruner {
         }
         let _one_at_a_time = self.state.removal.lock().await;
         volume
-            .remover()
+            .remover
             .set_purge_authors(self.inquiry.members.list_purge_authors());
         let removed = async {
             // A prune would take the manifests of content that the node cannot see.
@@ -116,7 +116,7 @@ impl RepositoryPruner {
             ))
         });
         let warning = removed.as_ref().err().map(|error| {
-            if volume.remover().has_applied_purges() {
+            if volume.remover.has_applied_purges() {
                 error.what.clone()
             } else {
                 format!(
@@ -132,9 +132,9 @@ impl RepositoryPruner {
     async fn prune_if_needed(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
         let inspected = self.blocking_with(volume, |_, volume| {
             let is_needed = volume.needs_prune()?;
-            let removals = volume.removals()?;
+            let removals = volume.remover.removals()?;
             warn_of_unfinished_purges(volume, &removals);
-            Ok((is_needed, removals, volume.remover().local_history()))
+            Ok((is_needed, removals, volume.remover.local_history()))
         });
         let (is_needed, removals, local) = inspected.await?;
         let is_needed = is_needed || local.awaits_prune;
@@ -167,7 +167,7 @@ impl RepositoryPruner {
         unchanged: Option<LocalHistory>,
     ) -> VolumeResult<()> {
         let spared = volume
-            .remover()
+            .remover
             .plan_local_history(&removals, rule, clock::now_ms())?;
         let local = &spared.history;
         if unchanged.is_some_and(|earlier| {

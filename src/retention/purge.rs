@@ -158,7 +158,7 @@ impl PurgeService {
             return Ok(report);
         }
         if !request.dry_run {
-            volume.limits().require_unprotected(format!("/{path}"))?;
+            volume.limits.require_unprotected(format!("/{path}"))?;
             ContentDisk(&self.options.state).require_presence()?;
         }
         if self.mirrors.has_mirror(volume.name()) {
@@ -190,7 +190,7 @@ impl PurgeService {
         });
         let mut report = planned.await?;
         if !report.dry_run {
-            let removals = volume.removals()?;
+            let removals = volume.remover.removals()?;
             let mut notes = removals.purges.iter().map(|(note, _)| note);
             let latest = notes
                 .find(|note| removals.extended_by(note).is_none())
@@ -215,7 +215,7 @@ impl PurgeService {
                     let Some(volume) = this.volumes.get(&purge.volume) else {
                         continue;
                     };
-                    let removals = volume.removals()?;
+                    let removals = volume.remover.removals()?;
                     if !removals
                         .notes()
                         .any(|note| note.to.as_slice() == purge.note)

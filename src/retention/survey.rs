@@ -109,7 +109,7 @@ pub enum SurveyScope<'a> {
 
 /// Returns whether the current version of a file is to be kept here and has not arrived completely.
 fn is_incomplete(volume: &Volume, index: &VersionIndex, file: FileId) -> VolumeResult<bool> {
-    let large = volume.large_files();
+    let large = &volume.large;
     let is_lacking = |head: &Oid| {
         !large.is_retained(head)
             && !large.is_cached_only(head)
@@ -135,11 +135,9 @@ impl ContentSurveyor {
         if self.inventory.stored_policy(volume.name()).is_none()
             || volume.is_waiting_for_space()
             || self.volumes.large_file_index(volume)?.is_empty()
-                && volume.large_files().retained_files().is_empty()
+                && volume.large.retained_files().is_empty()
         {
-            volume
-                .large_files()
-                .set_expired(volume.view(), HashSet::new());
+            volume.large.set_expired(volume.view(), HashSet::new());
             return Ok(None);
         }
         self.survey_stored_policy(volume, asked, SurveyScope::BeyondFiles(&[]))
@@ -156,7 +154,7 @@ impl ContentSurveyor {
         let setting = self.inventory.stored_policy(volume.name());
         let mut survey = self.survey_part(volume, setting, asked, scope)?;
         volume
-            .large_files()
+            .large
             .set_expired(survey.view.clone(), survey.expired_heads());
         let store = &self.presence.ledger;
         let uploads = &mut survey.pending_uploads;
@@ -241,7 +239,7 @@ impl ContentSurveyor {
         index: &VersionIndex,
         scope: SurveyScope<'_>,
     ) -> VolumeResult<HashMap<Sha256, BTreeSet<Oid>>> {
-        let large = volume.large_files();
+        let large = &volume.large;
         let files = self.volumes.large_file_index(volume);
         let files = files.map_err(std::io::Error::other)?;
         let mut contents = files.list_unnamed(index);
@@ -254,7 +252,7 @@ impl ContentSurveyor {
                 contents.extend(index.past_contents().map(|(sha256, _)| sha256));
                 contents.extend(listed);
                 // A client may rely on the content of a file, and push a pointer after the file has gone.
-                contents.extend(volume.recent_uploads().into_keys());
+                contents.extend(volume.expiry.recent_uploads().into_keys());
                 let earlier_uploads = self.presence.ledger.lock().uploads(volume.name());
                 contents.extend(earlier_uploads.into_keys().map(Sha256));
                 large.retained_beyond_view()?
@@ -289,9 +287,9 @@ impl ContentSurveyor {
     ) -> VolumeResult<()> {
         let refs = index.ref_contents(volume, judge)?;
         let chunks = volume.chunks()?;
-        let in_use = volume.contents_in_use()?;
+        let in_use = volume.expiry.contents_in_use()?;
         let earlier_uploads = self.presence.ledger.lock().uploads(volume.name());
-        let recent_uploads = volume.recent_uploads();
+        let recent_uploads = volume.expiry.recent_uploads();
         let snapshot_judge = SnapshotJudge::new(survey.policy, survey.decided_ms);
         // A ref can name git-lfs content of which this node has no manifest.
         for sha256 in refs.current.iter().chain(&refs.former) {
@@ -330,8 +328,7 @@ impl ContentSurveyor {
             };
             let (kind, reason) = classify(&evidence, judge, &snapshot_judge);
             let is_stored = heads.iter().any(|head| {
-                !volume.large_files().is_cached_only(head)
-                    || chunks.container_head(sha256) == Some(*head)
+                !volume.large.is_cached_only(head) || chunks.container_head(sha256) == Some(*head)
             });
             if let Some(ms) = judge
                 .pending_upload_ms(&evidence.facts)

@@ -327,16 +327,16 @@ impl VolumeRemover {
             return Ok(false);
         }
         let is_remover = given_up.removers.contains(&self.members.id());
-        let uploads = volume.recent_uploads();
+        let uploads = volume.expiry.recent_uploads();
         let has_own_files = |volume: &Volume| {
-            !volume.local().is_empty()
+            !volume.local.is_empty()
                 || !volume.list_unsearched_dirs().is_empty()
                 || !cellfs_volume::ordered::set_aside::list(volume.dir()).is_empty()
-                || volume.recent_uploads() != uploads
+                || volume.expiry.recent_uploads() != uploads
         };
         let may_go = |volume: &Volume| {
             self.check_unused(id).is_ok()
-                && !volume.limits().current().is_protected
+                && !volume.limits.current().is_protected
                 && volume.dirty() == 0
                 && (is_remover || !has_own_files(volume))
                 && self
@@ -410,7 +410,7 @@ impl VolumeRemover {
 
         let volume = self.volumes.require(Some(id.clone()))?;
         volume
-            .limits()
+            .limits
             .require_unprotected(format!("volume {name}"))?;
         self.check_unused(&id)?;
         if self.mirrors.has_mirror(&id) {

@@ -144,7 +144,7 @@ impl Volume {
                 blobs.extend(version.map(|version| (id, version.blob)));
             })?;
 
-        let mut paths = ViewPathResolver::new(self, &view);
+        let mut paths = ViewPathResolver::new(&self.store, &view);
         let mut thresholds = ThresholdResolver::new(self.source(&view), &view, &[]);
         if let Some(text) = top_attributes {
             thresholds.assume_top_attributes(text);
@@ -260,7 +260,9 @@ impl Volume {
         entry: &VisibleEntry,
     ) -> VolumeResult<[RecordChange; 2]> {
         let bytes = InodeContent::Memory(stage.get(&file.blob, ObjectKind::Blob)?);
-        let content = self.store_content(stage, FileKind::File, file.threshold, &bytes, None)?;
+        let content = self
+            .contents
+            .store(stage, FileKind::File, file.threshold, &bytes, None)?;
         let replaced = entry.versions.iter().map(|version| version.content);
         Ok([
             RecordChange::write(file.id, replaced.collect(), content),

@@ -270,7 +270,7 @@ impl VolumeFs {
         if self.read_only {
             return Err(VolumeError::ReadOnly);
         }
-        self.volume.check_not_sealed()?;
+        self.volume.write_stops.check_not_sealed()?;
         self.volume.write_stops.check(self.mount)?;
         // Overlay writes bypass the journal, so check explicitly that the journal still works.
         Ok(self.volume.check_writable()?)
@@ -282,7 +282,7 @@ impl VolumeFs {
             // Counting subdirectories requires a listing. By convention, 1 means unknown.
             (false, FileKind::Dir) => match i.subdirs {
                 SubdirCount::Count(n)
-                    if self.volume.local().parents_among(&i.shown.dirs).is_empty() =>
+                    if self.volume.local.parents_among(&i.shown.dirs).is_empty() =>
                 {
                     n.saturating_add(2)
                 }
@@ -290,7 +290,7 @@ impl VolumeFs {
             },
             (false, _) => i.link_count.max(1),
         };
-        let holds = self.volume.size_holds();
+        let holds = &self.volume.size_holds;
         let content = i.readable_content();
         let attr = InodeAttr {
             mtime: i.readable_mtime(),
@@ -331,7 +331,7 @@ impl VolumeFs {
         table.inode_mut(ino)?.lookups += 1;
         table.inodes.note_use(ino);
         if table.exceeds_budget() {
-            self.volume.wake();
+            self.volume.work.wake();
         }
         Ok(Some(self.stat_of(table.inode(ino)?)))
     }
@@ -348,7 +348,7 @@ impl VolumeFs {
                 self.local_setattr(ino, set)
             } else if set.size.is_some() {
                 self.volume
-                    .limits()
+                    .limits
                     .with_room(|| self.table_setattr(ino, set))
             } else {
                 self.table_setattr(ino, set)
@@ -372,14 +372,14 @@ impl VolumeFs {
             // A program that has the file open for writing was checked when it opened the file.
             let inode = table.inode(ino)?;
             if set.is_by_path || inode.writers == 0 {
-                self.volume.limits().check_overwrite(inode)?;
+                self.volume.limits.check_overwrite(inode)?;
             }
             self.resize(&mut table, ino, len, prepared)?;
         }
 
         let mode = set.mode.map(|mode| mode & 0o7777);
         let mut fields = Vec::from_iter(mode.map(Field::SetMode));
-        let (uid, gid) = self.owner_to_store(&table, table.inode(ino)?, set);
+        let (uid, gid) = self.owner.owner_to_store(&table, table.inode(ino)?, set);
         fields.extend(uid.map(Field::SetUid));
         fields.extend(gid.map(Field::SetGid));
         fields.extend(set.mtime.map(Field::SetMtime));
@@ -416,7 +416,7 @@ impl VolumeFs {
         stale: impl IntoIterator<Item = CacheInvalidation>,
     ) {
         drop(table);
-        self.volume.wake();
+        self.volume.work.wake();
         self.invalidate_other_mounts(stale.into_iter().collect());
     }
 
@@ -427,10 +427,10 @@ impl VolumeFs {
 
     /// Invalidates cache entries in the volume's other local mounts.
     fn invalidate_other_mounts(&self, mut stale: Vec<CacheInvalidation>) {
-        if self.volume.has_several_mounts() {
+        if self.volume.mounts.count() > 1 {
             self.add_write_notices(&mut stale);
         }
-        self.volume.invalidate_mounts(Some(self.mount), stale);
+        self.volume.mounts.invalidate(Some(self.mount), &stale);
     }
 
     /// Returns the statistics of the file system that stores the volume's content, or its quota.
@@ -440,7 +440,7 @@ impl VolumeFs {
     pub fn statfs(&self) -> FsResult<rustix::fs::StatVfs> {
         let mut disk =
             rustix::fs::statvfs(self.volume.content_dir()).map_err(std::io::Error::from)?;
-        if let Some(room) = self.volume.limits().measure_room()? {
+        if let Some(room) = self.volume.limits.measure_room()? {
             let block = disk.f_frsize.max(1);
             disk.f_blocks = room.quota.div_ceil(block);
             disk.f_bfree = room.free.div_ceil(block);
@@ -463,6 +463,6 @@ impl VolumeFs {
             let len = usize::try_from(data.len()).unwrap_or(usize::MAX);
             return Err(InvalidName::TooLong(len).into());
         }
-        self.volume.read(&data, 0, u32::MAX)
+        self.volume.contents.read(&data, 0, u32::MAX)
     }
 }

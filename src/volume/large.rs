@@ -1,7 +1,7 @@
 //! Large (chunked) files: committing from overlay files, reading, and copying for a writer.
 //!
 //! [`LargeFiles`] owns the chunk store and all state about large files, and never sees the volume.
-//! Only the steps that need the worker, the inode table or new overlay files are methods of the volume.
+//! The steps that need the worker, the inode table or new overlay files belong to [`contents::FileContents`].
 //!
 //! A file above the volume's threshold is committed as a manifest in git plus chunks in the chunk
 //! store. The whole content is never held in memory.
@@ -18,6 +18,7 @@ mod completeness;
 pub(crate) mod container_check;
 pub(crate) mod containers;
 pub mod content_dir;
+pub mod contents;
 pub mod evict;
 pub(crate) mod fetch_content;
 pub(crate) mod hashing;

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `history` | Finds the paths in a view, and what applies to them |
 //! | `inodes` | Holds the state behind the mounts |
-//! | `large` | Stores, reads and evicts large files |
+//! | `large` | Reads and stores the content of files, and evicts large ones |
 //! | `local` | Stores the paths that stay on this node |
 //! | `rules` | Decides what this node may write |
 //! | `local_index` | Gives git's index the `stat` data of this node |
@@ -23,8 +23,9 @@
 //!
 //! The parts are types that own their state, and hold no [`Volume`]. The large files read through a [`VolumeStore`].
 //! So do [`cellfs_export`], [`cellfs_removal`] and [`cellfs_pushes`], which commit through a
-//! [`CommitWriter`]. The limits, the ordered directories, the holds and the upkeep also
-//! share the inode table, the mounts and the queue of the worker. The tree of local paths needs nothing.
+//! [`CommitWriter`]. The file contents, the limits, the rules for local paths, the ordered directories, the holds,
+//! the expiry and the upkeep also share the inode table, the mounts or the queue of the worker. The tree of local paths
+//! needs nothing. Callers reach a part as a field, as in `volume.contents.read(..)`.
 //!
 //! Invariants: only the worker changes the view, with a single swap under the table lock. Objects
 //! are durable before the head record, and the head record is durable before the announcement. The
@@ -33,14 +34,13 @@
 //! Threads: a worker per volume, plus the callers' threads.
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use cellfs_base::commit_time::CommitTimes;
 use cellfs_base::disk_reserve::DiskReserve;
 use cellfs_base::durable;
 use cellfs_base::id::{NodeId, Oid, VolumeName};
@@ -86,10 +86,11 @@ use committing::{holds, worker};
 use error::VolumeError;
 use history::counters::BranchCounters;
 use inodes::inode::InodeNumber;
-use inodes::inode_table::{CacheInvalidation, InodeTable, LookupContext};
+use inodes::inode_table::{InodeTable, LookupContext};
 use inodes::mounts::MountRegistry;
 use inodes::shared_table::SharedInodeTable;
 use inodes::{blobs, size_holds};
+use large::contents::FileContents;
 use large::{LargeFiles, content_dir};
 use recovery::{disk_full, startup};
 use removal::expire;
@@ -165,6 +166,7 @@ struct WorkerQueue {
 }
 
 impl WorkerQueue {
+    /// Wakes the worker because there is work to commit.
     fn wake(&self) {
         if self.is_woken.swap(true, Ordering::AcqRel) {
             return;
@@ -206,38 +208,57 @@ struct PartHandles {
 
 /// A replicated tree as stored and served by the local node. See the module documentation.
 pub struct Volume {
-    store: Arc<VolumeStore>,
-    repo: Arc<BareRepo>,
-    journal: Arc<Journal>,
+    /// The stored history.
+    pub store: Arc<VolumeStore>,
+    /// The git repository.
+    pub repo: Arc<BareRepo>,
+    /// The journal.
+    pub journal: Arc<Journal>,
     table: Arc<SharedInodeTable>,
-    export: Arc<HistoryExport>,
-    remover: Arc<HistoryRemover>,
-    pushes: Arc<PushReceiver>,
-    local: local::LocalTree,
+    /// The form of the history that git clients see.
+    pub export: Arc<HistoryExport>,
+    /// Cuts and purges the history.
+    pub remover: Arc<HistoryRemover>,
+    /// The receiver of git pushes.
+    pub pushes: Arc<PushReceiver>,
+    /// The paths that stay on this node.
+    pub local: Arc<local::LocalTree>,
     ref_files: Arc<RefFiles>,
     leases: Arc<ordered::board::LeaseBoard>,
-    ordered: ordered::OrderedDirectories,
-    limits: limits::LimitEnforcer,
-    upkeep: upkeep::VolumeUpkeep,
+    /// The ordered directories.
+    pub ordered: ordered::OrderedDirectories,
+    /// The quota and the protection.
+    pub limits: limits::LimitEnforcer,
+    /// The work that the volume does at rest.
+    pub upkeep: upkeep::VolumeUpkeep,
     work: Arc<WorkerQueue>,
     /// Makes the worker ignore wake-ups.
     #[cfg(test)]
     paused: AtomicBool,
     #[cfg(test)]
     fails_corrections: AtomicBool,
-    mounts: Arc<MountRegistry>,
-    size_holds: size_holds::SizeHolds,
+    /// The mounts that show the volume.
+    pub mounts: Arc<MountRegistry>,
+    /// The sizes that mounts report for files that have just grown.
+    pub size_holds: size_holds::SizeHolds,
     command_gate: CommandGate,
     saved_indexes: local_index::SavedIndexes,
     listener: Arc<dyn CommitListener>,
-    level_waiter: OnceLock<Arc<dyn LevelWaiter>>,
+    /// Lets an `fsync` wait for other nodes.
+    pub levels: committing::level_wait::LevelConnection,
     disk_reserve: OnceLock<Arc<DiskReserve>>,
-    blobs: blobs::BlobCache,
-    large: Arc<LargeFiles>,
-    expiry: expire::ExpiryState,
-    holds: holds::FolderHolds,
-    ignore_cache: ignore::IgnoreCache,
-    overlay_counter: AtomicU64,
+    /// The caches of blobs.
+    pub blobs: Arc<blobs::BlobCache>,
+    /// The bytes of the files.
+    pub contents: Arc<FileContents>,
+    /// The large files.
+    pub large: Arc<LargeFiles>,
+    /// Deletes expired content.
+    pub expiry: expire::ContentExpiry,
+    /// What the folders keep showing while newer content has not arrived.
+    pub holds: Arc<holds::FolderHolds>,
+    /// Decides which entries stay on this node.
+    pub local_rules: ignore::LocalRules,
     /// When a mount has last asked for the removal of a name, in milliseconds since 1970. An accepted write resets it to 0.
     last_deletion_ms: AtomicU64,
     worker: Mutex<Option<JoinHandle<()>>>,
@@ -245,13 +266,9 @@ pub struct Volume {
     /// Recovery work postponed until disk space is available; see [`recovery::disk_full`].
     deferred_recovery: Mutex<Option<disk_full::DeferredRecovery>>,
     recovery_deferred: AtomicBool,
-    /// Set on a read-only member; see [`rules::read_only`].
-    refuses_commits: AtomicBool,
     /// Set by [`committing::latest_rules::adopt_latest_rules`].
     adopts_latest_rules: AtomicBool,
-    /// Set while the node hands its last writes over; see [`Volume::set_sealed`].
-    is_sealed: AtomicBool,
-    /// The mounts whose folders are being replaced by plain files.
+    /// Why the volume or one of its mounts refuses writes.
     pub write_stops: rules::write_stops::WriteStops,
     /// Whether the node has lost the volume's files. A folder then gives errors, because it would look empty.
     pub is_lost: AtomicBool,
@@ -334,10 +351,25 @@ impl Volume {
         };
         let purges = remover.clone();
         let is_purged = Box::new(move |kind, blob| purges.check_not_purged(kind, blob).is_err());
+        let holds = holds::FolderHolds::new(handles.clone(), large.clone(), is_purged);
+        let holds = Arc::new(holds);
+        let local_dir = dir.join(local::LOCAL_DIR);
+        let local = local::LocalTree::open(local_dir, start == VolumeStart::TakeOver)?;
+        let local = Arc::new(local);
+        let blobs = blobs::BlobCache::new(repo.clone(), &content_dir.join("cache"))?;
+        let blobs = Arc::new(blobs);
+        let contents = FileContents::new(
+            handles.clone(),
+            large.clone(),
+            journal.clone(),
+            blobs.clone(),
+        );
+        let contents = Arc::new(contents);
         let volume = Arc::new(Self {
             ordered: ordered::OrderedDirectories::new(handles.clone(), leases.clone()),
             limits: limits::LimitEnforcer::new(handles.clone()),
-            holds: holds::FolderHolds::new(handles.clone(), large.clone(), is_purged),
+            expiry: expire::ContentExpiry::new(handles.clone(), large.clone(), holds.clone()),
+            local_rules: ignore::LocalRules::new(handles.clone(), contents.clone(), local.clone()),
             upkeep: upkeep::VolumeUpkeep::new(handles, export.clone(), pushes.clone()),
             store,
             repo,
@@ -346,16 +378,13 @@ impl Volume {
             export,
             remover,
             pushes,
-            local: local::LocalTree::open(
-                dir.join(local::LOCAL_DIR),
-                start == VolumeStart::TakeOver,
-            )?,
+            local,
             ref_files,
             leases,
-            blobs: blobs::BlobCache::new(&content_dir.join("cache"))?,
+            blobs,
+            contents,
             large,
-            expiry: expire::ExpiryState::default(),
-            ignore_cache: ignore::IgnoreCache::default(),
+            holds,
             work,
             #[cfg(test)]
             paused: AtomicBool::new(false),
@@ -366,17 +395,14 @@ impl Volume {
             command_gate: CommandGate::default(),
             saved_indexes: local_index::SavedIndexes::default(),
             listener,
-            level_waiter: OnceLock::new(),
+            levels: Default::default(),
             disk_reserve: OnceLock::new(),
-            overlay_counter: AtomicU64::new(1),
             last_deletion_ms: AtomicU64::new(0),
             worker: Mutex::default(),
             commit_error: Mutex::default(),
             deferred_recovery: Mutex::default(),
             recovery_deferred: AtomicBool::new(false),
-            refuses_commits: AtomicBool::new(false),
             adopts_latest_rules: AtomicBool::new(false),
-            is_sealed: AtomicBool::new(false),
             write_stops: Default::default(),
             is_lost: AtomicBool::new(false),
         });
@@ -388,7 +414,7 @@ impl Volume {
                 startup::recover(&volume, found)?;
             }
         }
-        volume.removals()?;
+        volume.remover.removals()?;
         committing::mapped_stores::load_lost_stores(&volume)?;
         // The view of a deferred recovery is provisional.
         if !volume.is_waiting_for_space() {
@@ -421,12 +447,6 @@ impl Volume {
         self.large.content_dir()
     }
 
-    /// Returns the large files.
-    #[must_use]
-    pub fn large_files(&self) -> &LargeFiles {
-        &self.large
-    }
-
     /// Returns the chunk store.
     ///
     /// # Errors
@@ -435,28 +455,10 @@ impl Volume {
         self.large.chunks()
     }
 
-    /// Returns the quota and the protection.
-    #[must_use]
-    pub fn limits(&self) -> &limits::LimitEnforcer {
-        &self.limits
-    }
-
-    /// Returns the git repository.
-    #[must_use]
-    pub fn repo(&self) -> &Arc<BareRepo> {
-        &self.repo
-    }
-
     /// Returns the cache of decoded records.
     #[must_use]
     pub fn cache(&self) -> &TrieCache {
         &self.store.cache
-    }
-
-    /// Returns the journal.
-    #[must_use]
-    pub fn journal(&self) -> &Journal {
-        &self.journal
     }
 
     /// Returns the id of the local node.
@@ -465,52 +467,10 @@ impl Volume {
         self.store.author.node
     }
 
-    /// Returns the stored history.
+    /// Returns the reader of the stored history.
     #[must_use]
-    pub fn store(&self) -> &VolumeStore {
-        &self.store
-    }
-
-    /// Returns the form of the history that git clients see.
-    #[must_use]
-    pub fn export(&self) -> &HistoryExport {
-        &self.export
-    }
-
-    /// Returns the receiver of git pushes.
-    #[must_use]
-    pub fn pushes(&self) -> &PushReceiver {
-        &self.pushes
-    }
-
-    /// Returns the part that cuts and purges the history.
-    #[must_use]
-    pub fn remover(&self) -> &HistoryRemover {
-        &self.remover
-    }
-
-    /// Returns the paths that stay on this node.
-    #[must_use]
-    pub fn local(&self) -> &local::LocalTree {
-        &self.local
-    }
-
-    /// Returns the ordered directories.
-    #[must_use]
-    pub fn ordered(&self) -> &ordered::OrderedDirectories {
-        &self.ordered
-    }
-
-    /// Returns what the folders keep showing while newer content has not arrived.
-    #[must_use]
-    pub fn holds(&self) -> &holds::FolderHolds {
-        &self.holds
-    }
-
-    /// Returns the work that the volume does at rest.
-    #[must_use]
-    pub fn upkeep(&self) -> &upkeep::VolumeUpkeep {
-        &self.upkeep
+    pub fn history(&self) -> history::changes::HistoryReader<'_> {
+        history::changes::HistoryReader(&self.store)
     }
 
     /// Returns the access to the indexes of git's working trees.
@@ -525,22 +485,13 @@ impl Volume {
         &self.store.warnings
     }
 
-    /// Returns the times of the commits, including all commits of the current view.
-    #[must_use]
-    pub fn commit_times(&self) -> &CommitTimes {
-        self.store.commit_times()
-    }
-
     /// Locks the inode table. After a panic under the lock, the volume accepts no more writes.
     pub fn lock(&self) -> MutexGuard<'_, InodeTable> {
         self.table.lock()
     }
 
     pub(crate) fn cx(&self) -> LookupContext<'_> {
-        LookupContext {
-            repo: &self.repo,
-            cache: &self.store.cache,
-        }
+        LookupContext::of(&self.store)
     }
 
     /// Returns the store from which the records of a view are read.
@@ -554,7 +505,7 @@ impl Volume {
         table: &mut InodeTable,
         mut patches: Vec<JournalPatch>,
     ) -> VolumeResult<u64> {
-        self.require_commits()?;
+        self.write_stops.require_commits()?;
         let submodules = table.add_submodule_changes(self.source(&table.view), &mut patches)?;
         let changes = patches.iter().filter_map(|p| match p {
             JournalPatch::Meta(c) => Some(c.clone()),
@@ -607,11 +558,6 @@ impl Volume {
         self.store.hold(batch.encode()?, batch)
     }
 
-    /// Wakes the worker because there is work to commit.
-    pub(crate) fn wake(&self) {
-        self.work.wake();
-    }
-
     /// Admits heads whose closure is durable locally. Returns once the view includes the heads.
     ///
     /// # Errors
@@ -627,7 +573,7 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error.
     pub fn cover(&self, heads: Vec<Oid>) -> VolumeResult<()> {
-        self.run_on_worker(move |worker| {
+        self.work.run(move |worker| {
             worker.commit_closed()?;
             let view = worker.volume.view();
             if view.heads.iter().any(|head| heads.contains(&head.id)) {
@@ -677,21 +623,6 @@ impl Volume {
         *lock(&self.commit_error) = why;
     }
 
-    /// Registers a mount for cache invalidations.
-    pub fn watch(&self, mount: MountId, to: Arc<dyn CacheInvalidator>) {
-        self.mounts.add(mount, to);
-    }
-
-    /// Unregisters a mount.
-    pub fn unwatch(&self, mount: MountId) {
-        self.mounts.remove(mount);
-    }
-
-    /// Registers a mount for as long as it exists. A detached mount can still have open files.
-    pub fn add_close_source(&self, source: Weak<dyn CloseSource>) {
-        self.mounts.add_close_source(source);
-    }
-
     /// Lists the files that are open for writing without passthrough.
     #[must_use]
     pub fn list_cached_writers(&self) -> Vec<InodeNumber> {
@@ -701,35 +632,5 @@ impl Volume {
             .values()
             .filter(|inode| inode.writers > 0 && inode.passthrough.is_none());
         open.map(|inode| inode.ino).collect()
-    }
-
-    /// Returns the sizes that mounts report for files that have just grown.
-    #[must_use]
-    pub fn size_holds(&self) -> &size_holds::SizeHolds {
-        &self.size_holds
-    }
-
-    /// Whether this node shows the volume in more than one folder.
-    pub fn has_several_mounts(&self) -> bool {
-        self.mounts.count() > 1
-    }
-
-    /// Sends invalidations to every mount apart from `except`.
-    pub(crate) fn invalidate_mounts(&self, except: Option<MountId>, stale: Vec<CacheInvalidation>) {
-        self.mounts.invalidate(except, &stale);
-    }
-
-    /// Waits until every mount shows the current view; see
-    /// [`CacheInvalidator::wait_until_applied`].
-    fn wait_for_invalidations(&self) -> bool {
-        self.mounts.wait_until_applied()
-    }
-
-    fn overlay_dir(&self) -> PathBuf {
-        self.content_dir().join("overlay")
-    }
-
-    fn next_overlay_number(&self) -> u64 {
-        self.overlay_counter.fetch_add(1, Ordering::Relaxed)
     }
 }

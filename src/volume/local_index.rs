@@ -114,7 +114,7 @@ impl LocalIndexes<'_> {
     ) -> VolumeResult<Option<IndexedCheckout>> {
         let table = self.volume.lock();
         let id = table.inode(dir)?.id();
-        let names = table.path_of(dir);
+        let names = table.inodes.path_of(dir);
         let view = table.view.clone();
         drop(table);
 
@@ -136,7 +136,7 @@ impl LocalIndexes<'_> {
         if bytes.len() as u64 <= SMALL_FILE_BYTES_MAX {
             return Ok(memory(bytes));
         }
-        let overlay = self.volume.copy_to_overlay(&memory(Vec::new()))?;
+        let overlay = self.volume.contents.copy_to_overlay(&memory(Vec::new()))?;
         let writer = overlay.writer()?;
         (&*writer).write_all(&bytes)?;
         // Recovery takes the time from the overlay file.
@@ -174,7 +174,7 @@ impl LocalIndexes<'_> {
     }
 
     fn examine_index(&self, saved: &SavedIndex) -> VolumeResult<IndexProof> {
-        let bytes = self.volume.read(&saved.content, 0, u32::MAX)?;
+        let bytes = self.volume.contents.read(&saved.content, 0, u32::MAX)?;
         let mut walk = SortedPathWalk::new(self.volume, &saved.checkout);
         saved
             .checkout

@@ -5,6 +5,5 @@ pub mod attribute_scan;
 pub(crate) mod ignore;
 pub mod limits;
 pub mod media;
-pub(crate) mod read_only;
 mod tree_summaries;
 pub mod write_stops;

@@ -332,7 +332,7 @@ impl VolumeWiring for Services {
         self.cell.tokens.attach(&volume);
         self.backups.attach(&volume);
         volume
-            .remover()
+            .remover
             .set_purge_authors(self.cell.members.list_purge_authors());
         volume.set_disk_reserve(self.cell.volumes.reserve.clone());
         let mut prepared = self.ordering.attach(&volume);

@@ -480,7 +480,7 @@ impl<'a> OpenFile<'a> {
     /// Waits for the lock.
     pub(super) fn lock(&self) -> FsResult<()> {
         let fs = &self.user.fs;
-        let board = fs.volume().ordered().board();
+        let board = fs.volume().ordered.board();
         let mut attempt = LockAttempt::new(self.ino, self.lock, false);
         while Instant::now() < self.user.deadline {
             let seen = board.change_count();

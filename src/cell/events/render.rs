@@ -181,7 +181,7 @@ impl<'a> EventRenderer<'a> {
         let view = if is_current && !volume.is_waiting_for_space() {
             current
         } else {
-            volume.view_of(&ids)?
+            volume.store.view_of(&ids)?
         };
         // The empty view is not cached, because the empty view has the same key in every volume.
         if !ids.is_empty() {
@@ -208,7 +208,7 @@ impl<'a> EventRenderer<'a> {
 
         let heads = old.heads.iter().chain(new.heads.iter());
         let past: Vec<_> = heads.filter_map(|head| head.content).collect();
-        let root = volume.export().clone_filter(&volume.view(), &past)?;
+        let root = volume.export.clone_filter(&volume.view(), &past)?;
         // The filters of the last path's directories. The paths are sorted, so most are reused.
         let mut trail: Vec<(EntryName, CloneFilter)> = Vec::new();
         let mut visible = Vec::new();
@@ -254,8 +254,9 @@ impl<'a> EventRenderer<'a> {
         if old.state == new.state {
             return Ok(());
         }
-        event.old = volume.latest_version(&old)?.map(|old| old.id.to_string());
-        if let Some(version) = volume.latest_version(&new)? {
+        let before = volume.history().latest_version(&old)?;
+        event.old = before.map(|old| old.id.to_string());
+        if let Some(version) = volume.history().latest_version(&new)? {
             let names = self
                 .names
                 .get_or_insert_with(|| self.service.members.names());
@@ -272,7 +273,7 @@ impl<'a> EventRenderer<'a> {
         let ViewComparison {
             mut differences,
             is_complete,
-        } = volume.changed_paths(&old, &new, below)?;
+        } = volume.history().changed_paths(&old, &new, below)?;
         differences.retain(|difference| difference.path.starts_with(below));
         let differences = self.remove_hidden(&volume, [&old, &new], differences)?;
         let paths = differences.into_iter().map(|difference| ChangedPath {
@@ -284,7 +285,7 @@ impl<'a> EventRenderer<'a> {
         let mut room = LIST_BYTES_MAX;
         event.truncated = !is_complete;
         if below.is_root() {
-            let refs = volume.changed_refs(&old, &new)?;
+            let refs = volume.history().changed_refs(&old, &new)?;
             event.refs = take_fitting(refs, &mut room, &mut event.truncated);
         }
         event.paths = take_fitting(paths, &mut room, &mut event.truncated);
@@ -307,7 +308,7 @@ impl<'a> EventRenderer<'a> {
         let ViewComparison {
             mut differences,
             is_complete,
-        } = volume.changed_paths(&old, &new, below)?;
+        } = volume.history().changed_paths(&old, &new, below)?;
         differences.retain(|difference| difference.copy_of.is_some());
         let differences = self.remove_hidden(&volume, [&old, &new], differences)?;
         let copies = differences.into_iter().map(|difference| NewConflictCopy {

@@ -52,7 +52,7 @@ impl EventService {
         {
             return Some(summary);
         }
-        let pushed = git_commit::read(&**volume.repo(), &id).ok()?;
+        let pushed = git_commit::read(&*volume.repo, &id).ok()?;
         Some(format!("{summary}: {}", pushed.subject()))
     }
 
@@ -71,7 +71,7 @@ impl EventService {
         let &[record] = snapshot.commits() else {
             return None;
         };
-        let commit = commit::decode(&**volume.repo(), &record).ok();
+        let commit = commit::decode(&*volume.repo, &record).ok();
         let parents = commit.filter(|commit| !commit.lacks_parents())?.frontier;
         let entry = EventLogEntry::Version(VolumeTransition {
             volume: volume.name().clone(),

@@ -70,7 +70,7 @@ impl InventoryService {
                 let retained = history
                     .heads
                     .iter()
-                    .find(|head| volume.large_files().is_retained(head));
+                    .find(|head| volume.large.is_retained(head));
                 kept.push(KeptVersion {
                     sha256: *sha256,
                     head: retained.or_else(|| history.heads.first()).copied(),
@@ -86,6 +86,6 @@ impl InventoryService {
 
 /// Returns a judge that applies only the policy, whichever members are absent.
 pub(crate) fn policy_judge(volume: &Volume, policy: Option<RetentionPolicy>) -> RetentionJudge {
-    let times = volume.commit_times().clone();
+    let times = volume.store.commit_times().clone();
     RetentionJudge::new(policy, clock::now_ms(), Vec::new(), times)
 }

@@ -33,7 +33,7 @@ impl ObjectService {
         let volume = self.volumes.require(Some(request.volume))?;
         let head = Oid::from_hex(request.manifest.as_bytes()).map_err(CommandError::usage)?;
         volume.check_readable(FileKind::Large, head)?;
-        let _hold = volume.hold_content(head);
+        let _hold = volume.expiry.hold_content(head);
         let place = find_chunk(&volume, head, request.offset)?;
         let place = place.ok_or_else(|| CommandError::usage("the offset is beyond the file"))?;
         let chunks = volume.chunks()?;
@@ -48,9 +48,9 @@ impl ObjectService {
                 Err(error) => return Err(CommandError::failed(error)),
             }
             require_connection(self, request.waits_for_peers)?;
-            let len = volume.large_files().manifest_head(&head)?.len;
+            let len = volume.large.manifest_head(&head)?.len;
             let range = place.at..len.min(place.at + FETCH_BYTES);
-            volume.large_files().fetch_range(&head, range)?;
+            volume.large.fetch_range(&head, range)?;
         };
         let skipped = usize::try_from(request.offset - place.at).map_err(CommandError::bug)?;
         let rest = bytes.get(skipped..).unwrap_or_default();
@@ -60,17 +60,13 @@ impl ObjectService {
 
 fn find_chunk(volume: &Volume, head: Oid, offset: u64) -> VolumeResult<Option<PositionedChunk>> {
     let mut load = |id: &Oid, _| {
-        let object = volume.repo().find(id)?;
+        let object = volume.repo.find(id)?;
         object
             .map(|object| object.data)
             .ok_or(ObjectError::Missing(*id))
     };
-    manifest::chunk_at(
-        &volume.large_files().manifest_head(&head)?,
-        offset,
-        &mut load,
-    )
-    .map_err(VolumeError::from)
+    manifest::chunk_at(&volume.large.manifest_head(&head)?, offset, &mut load)
+        .map_err(VolumeError::from)
 }
 
 /// Spares an extraction the timeout of a fetch for each file while the node is alone.

@@ -251,10 +251,10 @@ impl ObjectService {
         let mut file = tokio::fs::File::from_std(file);
         let mut len = 0;
         let room = self.blocking_with(&volume, |_, volume| {
-            if volume.limits().current().quota.is_some() {
+            if volume.limits.current().quota.is_some() {
                 volume.settle(&[cellfs_base::path::VolumePath::ROOT])?;
             }
-            Ok(volume.limits().measure_room()?)
+            Ok(volume.limits.measure_room()?)
         });
         let room = room.await?;
         let disk = IncomingRoom::for_content(&self.volumes, volume.name());
@@ -364,7 +364,7 @@ impl ObjectService {
             let store = volume.chunks()?;
             let mut page = Vec::new();
             for place in volume
-                .large_files()
+                .large
                 .chunks_from(&head, command.offset)
                 .take(LISTED_CHUNKS_MAX)
             {

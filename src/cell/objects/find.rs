@@ -100,8 +100,8 @@ fn not_found_error(id: &Cid, volume: &Volume, why: &str) -> CommandError {
 
 /// Reads and verifies a local git object.
 fn read_git_object(volume: &Volume, id: &Oid) -> CommandResult<Option<GitObject>> {
-    volume.remover().check_not_purged(FileKind::File, *id)?;
-    match volume.repo().find(id).map_err(CommandError::failed)? {
+    volume.remover.check_not_purged(FileKind::File, *id)?;
+    match volume.repo.find(id).map_err(CommandError::failed)? {
         Some(o) if id_of(o.kind, &o.data) != *id => {
             let why = format!("git object {id} is damaged on this node");
             Err(CommandError::failed(why).hint("git fsck in the volume's repository tells more"))
@@ -137,7 +137,7 @@ impl ObjectService {
                     let index = this.volumes.large_file_index(volume)?;
                     index.head(&Sha256(sha256)).is_some()
                 }
-                Cid::Git(id) => volume.repo().has(&id).map_err(CommandError::failed)?,
+                Cid::Git(id) => volume.repo.has(&id).map_err(CommandError::failed)?,
             };
             if is_known {
                 return Ok(());
@@ -314,7 +314,7 @@ fn receive_manifest(
     }
 
     let want = [id_of(ObjectKind::Blob, &bytes), head.top];
-    let repo = &**volume.repo();
+    let repo = &*volume.repo;
     let _lease = repo.lease();
     let is_here = |id| repo.has(id).map_err(error_text);
     if is_here(&want[0])? && is_here(&want[1])? {
@@ -327,13 +327,13 @@ fn receive_manifest(
     if (n as u64) < SMALL_PACK_BYTES {
         let parsed = incoming::parse(&small).map_err(error_text)?;
         let objects = parsed.verified(repo, &want).map_err(error_text)?;
-        let store = volume.store();
+        let store = &volume.store;
         store.hold(small, objects).map_err(error_text)?;
         store.sync(store.last()).map_err(error_text)?;
     } else {
         let received =
             incoming::receive(repo, Read::chain(&small[..], response)).map_err(error_text)?;
-        let store = volume.store();
+        let store = &volume.store;
         let sync_journal = || store.sync(store.last()).map_err(io::Error::other);
         received
             .admit(repo, &want, sync_journal)
@@ -378,7 +378,7 @@ fn write_response(
     let Some(volume) = service.volumes.get(&ask.volume) else {
         return to.write_all(&[ABSENT]);
     };
-    let repo = &**volume.repo();
+    let repo = &*volume.repo;
     match ask.id {
         Cid::File(sha256) => {
             let index = service.volumes.large_file_index(&volume);
@@ -394,7 +394,7 @@ fn write_response(
             sent.map(drop).map_err(io::Error::other)
         }
         Cid::Git(id) => {
-            let unpurged = volume.remover().check_not_purged(FileKind::File, id);
+            let unpurged = volume.remover.check_not_purged(FileKind::File, id);
             let found = unpurged.ok().map(|()| repo.find(&id)).transpose();
             let Some(object) = found.map_err(io::Error::other)?.flatten() else {
                 return to.write_all(&[ABSENT]);

@@ -345,7 +345,7 @@ impl TokenService {
                 Some(child(tree, name.as_bytes())?.id)
             });
             // An empty directory is in no git tree.
-            found.is_some() || volume.ordered().has_directory(path).unwrap_or(false)
+            found.is_some() || volume.ordered.has_directory(path).unwrap_or(false)
         })
     }
 

@@ -38,6 +38,6 @@ impl TokenService {
             settings: self.settings.clone(),
             volume: volume.name().clone(),
         };
-        volume.pushes().set_token_paths(Box::new(paths));
+        volume.pushes.set_token_paths(Box::new(paths));
     }
 }

@@ -213,7 +213,7 @@ impl VolumeService {
 
 pub(crate) fn summarize(volume: &Volume) -> VolumeSummary {
     let view = volume.view();
-    let table = volume.store().ref_table(&view);
+    let table = volume.store.ref_table(&view);
     VolumeSummary {
         name: volume.name().to_string(),
         default_branch: table
@@ -230,14 +230,14 @@ pub(crate) fn summarize(volume: &Volume) -> VolumeSummary {
 pub fn ref_conflicts(volume: &Volume) -> CommandResult<Vec<PathConflict>> {
     let view = volume.view();
     let table = volume
-        .store()
+        .store
         .ref_table(&view)
         .map_err(CommandError::failed)?;
     let mut authors = BTreeMap::new();
     let mut version = |name: &str, stamp: Stamp| {
         let author = authors
             .entry(stamp.branch)
-            .or_insert_with(|| volume.store().author_of(&view, stamp));
+            .or_insert_with(|| volume.store.author_of(&view, stamp));
         PathConflictVersion {
             path: VolumePath::new(name.as_bytes()).unwrap_or_default(),
             kind: if name.starts_with(TAGS) {
@@ -247,7 +247,7 @@ pub fn ref_conflicts(volume: &Volume) -> CommandResult<Vec<PathConflict>> {
             }
             .to_owned(),
             node: author.map(|node| node.to_string()).unwrap_or_default(),
-            time: volume.commit_times().time_of(stamp).seconds(),
+            time: volume.store.commit_times().time_of(stamp).seconds(),
             ..PathConflictVersion::default()
         }
     };

@@ -269,7 +269,7 @@ impl LargeFileIndex {
         &self,
         heads: impl Iterator<Item = Oid>,
     ) -> Result<(), LargeFileIndexError> {
-        let heads = heads.map(|id| Ok(self.volume.large_files().manifest_head(&id)?));
+        let heads = heads.map(|id| Ok(self.volume.large.manifest_head(&id)?));
         let heads: Vec<ManifestHead> = heads.collect::<Result<_, LargeFileIndexError>>()?;
         self.heads().add(heads).map_err(failed("index manifests"))
     }
@@ -280,7 +280,7 @@ impl LargeFileIndex {
         id: &Oid,
         kind: ManifestNodeKind,
     ) -> Result<Arc<Vec<u8>>, ObjectError> {
-        let repo = self.volume.repo();
+        let repo = &self.volume.repo;
         let malformed = |why: String| ObjectError::Malformed {
             id: *id,
             expected: "a node of a manifest",
@@ -349,10 +349,10 @@ impl LargeFileIndex {
         chunked_file: &ChunkedFile,
         path: TempPath,
     ) -> Result<ManifestHead, LargeFileIndexError> {
-        let _lease = self.volume.repo().lease();
+        let _lease = self.volume.repo.lease();
         let head = self.store_manifest(chunked_file)?;
-        let _eviction_guard = self.volume.large_files().block_eviction();
-        self.volume.note_upload(head.sha256);
+        let _eviction_guard = self.volume.large.block_eviction();
+        self.volume.expiry.note_upload(head.sha256);
         self.insert_verified(head)?;
         self.mark_retained(&head)?;
         let as_container = true;
@@ -366,12 +366,12 @@ impl LargeFileIndex {
     /// Marks an added file as retained, because no peer has promised to keep a copy.
     fn mark_retained(&self, head: &ManifestHead) -> Result<(), LargeFileIndexError> {
         let id = id_of(ObjectKind::Blob, &head.encode());
-        Ok(self.volume.large_files().mark_retained(&id)?)
+        Ok(self.volume.large.mark_retained(&id)?)
     }
 
     /// Durably indexes files whose chunks the caller is about to store.
     pub fn insert_files(&self, files: &[ChunkedFile]) -> Result<(), LargeFileIndexError> {
-        let _lease = self.volume.repo().lease();
+        let _lease = self.volume.repo.lease();
         let heads = self.store_manifests(files)?;
         self.heads().add(heads).map_err(failed("index manifests"))
     }
@@ -400,7 +400,7 @@ impl LargeFileIndex {
                 let id = id_of(kind, &data);
                 // The head comes last.
                 head = manifest::parse_head(&data).ok();
-                if ids.insert(id) && !self.volume.repo().has(&id)? {
+                if ids.insert(id) && !self.volume.repo.has(&id)? {
                     bytes += data.len();
                     let data = Arc::new(data);
                     objects.push((id, GitObject { kind, data }));
@@ -413,14 +413,14 @@ impl LargeFileIndex {
         }
         let volume = &*self.volume;
         if bytes > JOURNALED_COMMIT_BYTES_MAX {
-            chain::flush(volume.store(), objects)?;
+            chain::flush(&*volume.store, objects)?;
         } else {
             if !objects.is_empty() {
                 let mut batch = ObjectBatch::from(objects);
                 let pack = batch.encode().map_err(failed("store a manifest"))?;
-                volume.store().hold(pack, batch)?;
+                volume.store.hold(pack, batch)?;
             }
-            volume.store().sync(volume.store().last())?;
+            volume.store.sync(volume.store.last())?;
         }
         Ok(heads)
     }

@@ -15,7 +15,7 @@ pub fn list_warnings(volume: &Volume) -> Vec<String> {
 
 fn describe_orphans(volume: &Volume) -> Option<String> {
     let name = volume.name();
-    let orphans = match volume.export().list_orphans(NAMED_MAX + 1) {
+    let orphans = match volume.export.list_orphans(NAMED_MAX + 1) {
         Ok(orphans) => orphans,
         Err(error) => {
             return Some(format!(
@@ -39,7 +39,7 @@ fn describe_orphans(volume: &Volume) -> Option<String> {
 
 fn describe_unmoved_files(volume: &Volume) -> Vec<String> {
     let name = volume.name();
-    let paths = match volume.pushes().list_left_behind() {
+    let paths = match volume.pushes.list_left_behind() {
         Ok(paths) if paths.is_empty() => return Vec::new(),
         Ok(paths) => paths,
         Err(error) => {

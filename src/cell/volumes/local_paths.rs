@@ -89,14 +89,14 @@ fn suggest(snapshot: &VolumeSnapshot) -> HistoryResult<Vec<IgnoreSuggestion>> {
 
 /// Returns the topmost local path that contains `path`, if `path` is local.
 pub fn local_ancestor(volume: &Volume, path: &VolumePath) -> CommandResult<Option<VolumePath>> {
-    let mut paths = volume.local_paths()?.into_iter();
+    let mut paths = volume.local_rules.paths()?.into_iter();
     Ok(paths.find(|local| path.starts_with(local)))
 }
 
 /// Returns the number of a volume's topmost local paths, and warnings about them.
 pub fn summarize(volume: &Volume) -> (u64, Vec<String>) {
     let name = volume.name();
-    let entries = match volume.local_entries() {
+    let entries = match volume.local_rules.entries() {
         Ok(entries) => entries,
         Err(error) => {
             return (
@@ -138,7 +138,7 @@ impl VolumeService {
             let now = history_tip(&volume.view());
             report.suggestions = suggest(&self.history(&volume).current_snapshot(&now))?;
         } else {
-            report.local = volume.local_paths()?;
+            report.local = volume.local_rules.paths()?;
         }
         let count = report.local.len() + report.suggestions.len();
         report.more = count.saturating_sub(PATHS_MAX) as u64;

@@ -96,7 +96,7 @@ impl VolumeService {
     /// Lets a volume ask the other members which commits their git clients have.
     pub fn connect_export(self: &Arc<Self>, volume: &Volume, runtime: Handle) {
         volume
-            .export()
+            .export
             .set_served_commits(Arc::new(ServedCommitsSurvey {
                 volumes: Arc::downgrade(self),
                 volume: volume.name().clone(),
@@ -156,7 +156,7 @@ impl VolumeService {
                     return Ok(Vec::new());
                 };
                 let commits = ids.into_iter().map(Oid::from).collect();
-                this.blocking(move |_| Ok(encode_commits(&volume.export().served_among(commits)?)))
+                this.blocking(move |_| Ok(encode_commits(&volume.export.served_among(commits)?)))
                     .await
             },
         );

@@ -19,7 +19,7 @@ impl VolumeService {
         let name = self.name_of(volume.name());
         let history = self.history(volume);
         let list = || history.unsettled_stores(&history_tip(&volume.view()));
-        let stores = match volume.repo().read_across_prunes(list) {
+        let stores = match volume.repo.read_across_prunes(list) {
             Ok(stores) => stores,
             Err(error) => {
                 return vec![format!(
@@ -65,7 +65,8 @@ fn find_local_data(volume: &Volume) -> VolumeResult<Vec<(VolumePath, StorePlace)
     let mut finder = StoreFinder::new(IntentContext { src, state });
     let mut found = BTreeMap::new();
     for path in volume
-        .local_entries()?
+        .local_rules
+        .entries()?
         .into_iter()
         .filter_map(|entry| entry.path)
     {

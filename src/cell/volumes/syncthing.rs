@@ -87,7 +87,7 @@ fn is_marker(entry: &&LocalEntry) -> bool {
 
 /// Returns the directories of a volume that have a local marker.
 pub fn list_shared_dirs(volume: &Volume) -> Vec<VolumePath> {
-    let entries = volume.local_entries().unwrap_or_default();
+    let entries = volume.local_rules.entries().unwrap_or_default();
     entries
         .iter()
         .filter(is_marker)
@@ -162,7 +162,7 @@ impl VolumeService {
             ));
         }
 
-        let entries = volume.local_entries().unwrap_or_default();
+        let entries = volume.local_rules.entries().unwrap_or_default();
         let is_stopped =
             |entry: &&LocalEntry| name_of(entry).starts_with(STOPPED_MARKER.as_bytes());
         let stopped = entries.iter().filter(is_stopped);

@@ -281,7 +281,7 @@ impl KeepService {
         if running.copy.item.copies.is_some() {
             return Ok(false);
         }
-        let large = running.copy.volume.large_files();
+        let large = &running.copy.volume.large;
         large.with_file_list(|list| list.has(&running.head))
     }
 
@@ -359,7 +359,7 @@ impl KeepService {
                 running.alive = Instant::now();
             }
             let is_stalled = running.alive.elapsed() > STALL_TIMEOUT;
-            let is_done = (volume.large_files().is_retained(&head) || is_stalled)
+            let is_done = (volume.large.is_retained(&head) || is_stalled)
                 && self.retain_if_complete(volume, head)?;
             if (is_done || is_stalled)
                 && let Some(running) = queue.running.remove(&key)
@@ -399,7 +399,7 @@ impl KeepService {
         }
         for batch in started.chunk_by(|a, b| Arc::ptr_eq(&a.copy.volume, &b.copy.volume)) {
             let heads: Vec<Oid> = batch.iter().map(|download| download.head).collect();
-            batch[0].copy.volume.large_files().unmark_cached(&heads)?;
+            batch[0].copy.volume.large.unmark_cached(&heads)?;
         }
         for running in started {
             let copy = &running.copy;

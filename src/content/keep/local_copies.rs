@@ -43,7 +43,7 @@ impl KeepService {
     pub fn list_missing_content(&self, volume: &Arc<Volume>) -> VolumeResult<Vec<Oid>> {
         // The scan marks the content that no rule wants as cached.
         self.scan_now(volume)?;
-        let large = volume.large_files();
+        let large = &volume.large;
         let mut heads = large.with_file_list(|list| list.unsecured().clone())?;
         heads.retain(|head| !large.is_cached_only(head));
         let old_versions = self.list_wanted_old_versions(volume)?;

@@ -62,8 +62,7 @@ impl KeepService {
         if basis.number == CopyNumber::All {
             return Ok(None);
         }
-        let entry =
-            self.live_object(volume, &volume.large_files().manifest_head(head)?.sha256.0)?;
+        let entry = self.live_object(volume, &volume.large.manifest_head(head)?.sha256.0)?;
         Ok(entry.map(|entry| StoredItem::of_object(&entry, Some(*head), basis)))
     }
 

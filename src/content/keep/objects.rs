@@ -152,9 +152,9 @@ impl KeepService {
             learned.await.ok()?;
             let start = move |this: &Arc<Self>| -> VolumeResult<()> {
                 let head = this.objects.object_head(&volume, entry.sha256)?;
-                if let Some(head) = head.filter(|head| !volume.large_files().is_retained(head)) {
+                if let Some(head) = head.filter(|head| !volume.large.is_retained(head)) {
                     // An earlier deletion of the object has left the mark.
-                    volume.large_files().unmark_cached(&[head])?;
+                    volume.large.unmark_cached(&[head])?;
                     this.transfers.keep(volume.name(), vec![(head, None)]);
                 }
                 Ok(())

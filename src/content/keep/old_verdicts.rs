@@ -240,7 +240,7 @@ fn list_wanted_versions(keep: &KeepService, volume: &Volume) -> VolumeResult<Vec
     kept.sort_unstable_by_key(|version| (version.file, Reverse(version.removed), version.sha256));
 
     let view = volume.view();
-    let mut paths = ViewPathResolver::new(volume, &view);
+    let mut paths = ViewPathResolver::new(&volume.store, &view);
     let mut wanted = Vec::new();
     for versions in kept.chunk_by(|a, b| a.file == b.file) {
         let mut number = basis.number;
@@ -255,9 +255,7 @@ fn list_wanted_versions(keep: &KeepService, volume: &Volume) -> VolumeResult<Vec
                 continue;
             }
             number = rule.number.unwrap_or(number);
-            successor = volume
-                .large_files()
-                .with_file_list(|list| list.head_of(id))?;
+            successor = volume.large.with_file_list(|list| list.head_of(id))?;
         }
         if number != CopyNumber::All {
             continue;
@@ -296,9 +294,9 @@ fn list_placed_versions(
     kept.sort_unstable_by_key(|version| (version.file, Reverse(version.removed), version.sha256));
 
     let view = volume.view();
-    let large = volume.large_files();
+    let large = &volume.large;
     let mut list = Vec::new();
-    let mut paths = ViewPathResolver::new(volume, &view);
+    let mut paths = ViewPathResolver::new(&volume.store, &view);
     let measure = |head: Oid, successor: Option<Oid>| match (known.find(&head), successor) {
         (Some(known), _) if known.previous == successor => Ok(known.len),
         (_, Some(successor)) => large.bytes_lacking_in(&head, &successor),

@@ -98,9 +98,9 @@ impl KeepService {
         // A version counts with the bytes that it adds to its successor. The last list has most figures.
         let measure = |head: Oid, successor: Option<Oid>| match (known.find(&head), successor) {
             (Some(known), _) if known.previous == successor => Ok(known.len),
-            (_, Some(successor)) => volume.large_files().bytes_lacking_in(&head, &successor),
+            (_, Some(successor)) => volume.large.bytes_lacking_in(&head, &successor),
             (_, None) => volume
-                .large_files()
+                .large
                 .manifest_head(&head)
                 .map(|manifest| manifest.len),
         };
@@ -143,7 +143,7 @@ impl KeepService {
         });
 
         let view = volume.view();
-        let mut paths = ViewPathResolver::new(volume, &view);
+        let mut paths = ViewPathResolver::new(&volume.store, &view);
         let mut items = Vec::new();
         for versions in kept.chunk_by(|a, b| a.file == b.file) {
             let file = versions[0].file;
@@ -156,9 +156,7 @@ impl KeepService {
             let copies = rule.number.unwrap_or(basis.number).count();
             // The scan of a node that wants everything tracks no files.
             if let (Some(id), None) = (file, copies) {
-                successor = volume
-                    .large_files()
-                    .with_file_list(|list| list.head_of(id))?;
+                successor = volume.large.with_file_list(|list| list.head_of(id))?;
             }
 
             for version in versions {

@@ -13,14 +13,14 @@ const CHUNKS_MAX: usize = 1024;
 
 /// Stores the missing chunks of `head` that `blob` has, at the same offset or moved by the growth.
 pub(super) fn store_shared_chunks(volume: &Volume, head: &Oid, blob: &Oid) -> VolumeResult<()> {
-    let old = volume.repo().get(blob, ObjectKind::Blob)?;
+    let old = volume.repo.get(blob, ObjectKind::Blob)?;
     let chunks = volume.chunks()?;
     let growth = volume
-        .large_files()
+        .large
         .manifest_head(head)?
         .len
         .saturating_sub(old.len() as u64);
-    for place in volume.large_files().missing_chunks(head, CHUNKS_MAX)? {
+    for place in volume.large.missing_chunks(head, CHUNKS_MAX)? {
         let offsets = [Some(place.at), place.at.checked_sub(growth)];
         let read = |at| {
             old.get(usize::try_from(at).ok()?..)?

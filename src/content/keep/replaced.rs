@@ -33,8 +33,8 @@ impl KeepService {
         let mut replaced = lock(&state).requested.clone();
         // A scan, a purge or an expiry cancels the downloads that it makes needless.
         let has_ended = |head: &Oid| {
-            volume.large_files().is_retained(head)
-                || volume.large_files().is_cached_only(head)
+            volume.large.is_retained(head)
+                || volume.large.is_cached_only(head)
                 || volume.check_readable(FileKind::Large, *head).is_err()
         };
         let ended: HashSet<Oid> = replaced.extract_if(has_ended).collect();
@@ -43,10 +43,10 @@ impl KeepService {
             return Ok(replaced);
         }
 
-        let large = volume.large_files();
+        let large = &volume.large;
         large.with_file_list(|list| replaced.retain(|head| !list.has(head)))?;
         for head in replaced.clone() {
-            if let Ok(manifest) = volume.large_files().manifest_head(&head)
+            if let Ok(manifest) = volume.large.manifest_head(&head)
                 && self.live_object(volume, &manifest.sha256.0)?.is_some()
             {
                 replaced.remove(&head);
@@ -76,7 +76,7 @@ impl KeepService {
         lost.sort_unstable();
         self.transfers.unkeep(volume.name(), lost.clone());
         // A prune may have taken the manifest.
-        lost.retain(|head| volume.large_files().manifest_head(head).is_ok());
+        lost.retain(|head| volume.large.manifest_head(head).is_ok());
         self.mark_incomplete_as_cached(volume, &lost)
     }
 }

@@ -75,7 +75,7 @@ impl KeepService {
         state.rules.set(path, kept)?;
         state.is_stale = true;
         if !state.is_tracking() {
-            v.large_files().reset_large_file_changes();
+            v.large.reset_large_file_changes();
         }
         drop(state);
         self.passes.sources.request_review();
@@ -100,11 +100,11 @@ impl KeepService {
         let voted = if basis.is_draining {
             Vec::new()
         } else {
-            v.ordered().voted_paths()
+            v.ordered.voted_paths()
         };
         let needs_all_files = lock(&state).adopt_basis(basis, voted, needs_items);
         if needs_all_files {
-            v.large_files().reset_large_file_changes();
+            v.large.reset_large_file_changes();
         }
         Ok(needs_all_files)
     }
@@ -128,14 +128,14 @@ impl KeepService {
         v: &Arc<Volume>,
         _guard: &MutexGuard<'_, ()>,
     ) -> VolumeResult<()> {
-        let mut found = v.large_files().take_large_file_changes()?;
+        let mut found = v.large.take_large_file_changes()?;
         if self.update_keep_basis(v, found.mentions_copies)? {
-            found = v.large_files().take_large_file_changes()?;
+            found = v.large.take_large_file_changes()?;
         }
         // The changes are consumed, so after an error or a panic the next scan must visit every file.
         let done = catch_unwind(AssertUnwindSafe(|| self.apply_keep_plan(v, &found)));
         if !matches!(done, Ok(Ok(()))) {
-            v.large_files().reset_large_file_changes();
+            v.large.reset_large_file_changes();
         }
         done.unwrap_or_else(|panic| resume_unwind(panic))
     }
@@ -159,14 +159,14 @@ impl KeepService {
         }
 
         let back: Vec<Oid> = w.wanted.iter().map(|(h, _)| *h).collect();
-        v.large_files().unmark_cached(&back)?;
+        v.large.unmark_cached(&back)?;
         let found: HashMap<Oid, bool> = m.added.iter().map(|m| (m.head, m.is_incomplete)).collect();
         let mut incomplete = Vec::new();
         let mut whole = Vec::new();
         for (head, over) in w.wanted {
             let lacks = match found.get(&head) {
                 Some(lacks) => *lacks,
-                None => !v.large_files().missing_chunks(&head, 1)?.is_empty(),
+                None => !v.large.missing_chunks(&head, 1)?.is_empty(),
             };
             if lacks {
                 incomplete.push((head, over));
@@ -190,7 +190,7 @@ impl KeepService {
 
         let found = m.added.iter().filter(|m| !m.is_incomplete);
         whole.extend(found.map(|m| m.head));
-        v.large_files().mark_retained_unless_cached(&whole)?;
+        v.large.mark_retained_unless_cached(&whole)?;
         if !incomplete.is_empty() {
             self.request_versions(v, incomplete)?;
         }

@@ -175,7 +175,7 @@ impl KeepState {
         let known = self.items.get(&head).map(|item| (item.sha256, item.len));
         let read = || {
             volume
-                .large_files()
+                .large
                 .manifest_head(&head)
                 .map(|manifest| (manifest.sha256.0, manifest.len))
         };
@@ -277,7 +277,7 @@ impl KeepState {
         for (id, heads) in &m.files {
             // The file no longer holds on to deleted or replaced versions.
             let before = self.files.remove(id).unwrap_or_default();
-            let is_base = |head: &&Oid| !heads.contains(head) && v.large_files().is_retained(head);
+            let is_base = |head: &&Oid| !heads.contains(head) && v.large.is_retained(head);
             let base = before.heads.iter().find(is_base).copied();
             for head in &before.heads {
                 self.holders.remove(&(*head, Some(*id)));
@@ -303,7 +303,7 @@ impl KeepState {
         }
         let tags = tags.own();
         let view = v.view();
-        let mut places = ViewPathResolver::new(v, &view);
+        let mut places = ViewPathResolver::new(&v.store, &view);
         let files = m.files.iter().map(|(id, _)| id);
         let mut moved = files.chain(m.continued_directories.keys());
         if affects_all || moved.any(|id| self.rules.is_subject(id)) {

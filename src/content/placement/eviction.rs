@@ -142,7 +142,7 @@ impl EvictionService {
     /// unwanted files that were never complete as cached.
     fn list_unwanted(&self, v: &Arc<Volume>) -> VolumeResult<Vec<SurplusCopy>> {
         let state = self.keep.keep_state(v)?;
-        v.ordered().release_admitted_content();
+        v.ordered.release_admitted_content();
         // A number of copies must be known before a file counts as surplus.
         self.keep.scan_now(v)?;
         let (wanted, mut all, basis) = {
@@ -155,13 +155,13 @@ impl EvictionService {
         };
         if !basis.wants_by_default() {
             all.extend((known_files(&self.volumes, v)?)());
-            all.extend(v.large_files().retained_files());
+            all.extend(v.large.retained_files());
         }
 
         let mut out = Vec::new();
         let mut incomplete = Vec::new();
         for head in all {
-            if wanted.contains(&head) || v.large_files().is_cached_only(&head) {
+            if wanted.contains(&head) || v.large.is_cached_only(&head) {
                 lock(&state).drop_retries.remove(&head);
                 continue;
             }
@@ -172,7 +172,7 @@ impl EvictionService {
                 continue;
             }
             // Dropping a damaged copy needs promises, like dropping a complete copy.
-            let large = v.large_files();
+            let large = &v.large;
             let local = if large.is_retained(&head) || large.missing_chunks(&head, 1)?.is_empty() {
                 LocalCopy::Complete
             } else {
@@ -213,12 +213,12 @@ impl EvictionService {
             return Ok(0);
         }
         let mut named: HashMap<Sha256, (Oid, u64)> = HashMap::new();
-        for head in v.large_files().cached_only_files() {
+        for head in v.large.cached_only_files() {
             // This node has told the author, as a voter, that the file is on its disk.
-            if v.ordered().is_proposed_content(&head) {
+            if v.ordered.is_proposed_content(&head) {
                 continue;
             }
-            match v.large_files().manifest_head(&head) {
+            match v.large.manifest_head(&head) {
                 Ok(manifest) => drop(named.insert(manifest.sha256, (head, manifest.len))),
                 Err(error) => {
                     tracing::debug!(%head, %error, "cannot read the manifest of a cached file");
@@ -241,7 +241,7 @@ impl EvictionService {
             if len > PACKED_BYTES_MAX {
                 continue;
             }
-            let missing = v.large_files().missing_chunks(&head, usize::MAX)?;
+            let missing = v.large.missing_chunks(&head, usize::MAX)?;
             let missing: u64 = missing.iter().map(|place| u64::from(place.chunk.len)).sum();
             if missing < len {
                 by_use.insert((SystemTime::UNIX_EPOCH, sha256), (head, len - missing));
@@ -264,7 +264,7 @@ impl EvictionService {
                 batch.insert(head, bytes);
                 planned += bytes;
             }
-            let gone = v.evict(batch.keys().copied().collect(), &known)?;
+            let gone = v.contents.evict(batch.keys().copied().collect(), &known)?;
             freed += gone.iter().filter_map(|head| batch.get(head)).sum::<u64>();
             tracing::debug!(volume = %v.name(), files = gone.len(), freed, "evicted from the cache");
         }
@@ -275,7 +275,7 @@ impl EvictionService {
     fn free_packs(&self, v: &Arc<Volume>, mut dropped: Vec<Oid>) -> VolumeResult<()> {
         let chunks = v.chunks()?;
         let mut fault = Ok(());
-        dropped.retain(|head| match v.large_files().manifest_head(head) {
+        dropped.retain(|head| match v.large.manifest_head(head) {
             Ok(h) => {
                 h.len > PACKED_BYTES_MAX && !matches!(chunks.container(&h.sha256), Ok(Some(_)))
             }
@@ -285,7 +285,7 @@ impl EvictionService {
             }
         });
         if !dropped.is_empty() {
-            v.evict(dropped, &known_files(&self.volumes, v)?)?;
+            v.contents.evict(dropped, &known_files(&self.volumes, v)?)?;
         }
         fault
     }
@@ -298,7 +298,7 @@ impl EvictionService {
         mut heads: Vec<Oid>,
     ) -> CommandResult<HashMap<Oid, String>> {
         let uncached: Vec<Oid> = heads
-            .extract_if(.., |head| !v.large_files().is_cached_only(head))
+            .extract_if(.., |head| !v.large.is_cached_only(head))
             .collect();
         let mut refused = HashMap::new();
         let drop_copy = |head: &Oid| self.promises.drop_copy(v, *head, None);
@@ -313,9 +313,11 @@ impl EvictionService {
 
         let volume = v.clone();
         let cached = heads.clone();
-        let gone = self
-            .volumes
-            .blocking(move |volumes| Ok(volume.evict(cached, &known_files(volumes, &volume)?)?));
+        let gone = self.volumes.blocking(move |volumes| {
+            Ok(volume
+                .contents
+                .evict(cached, &known_files(volumes, &volume)?)?)
+        });
         let gone: HashSet<Oid> = gone.await?.into_iter().collect();
         let open = heads.into_iter().filter(|head| !gone.contains(head));
         refused.extend(open.map(|head| {
@@ -355,7 +357,7 @@ impl EvictionService {
             let state = self.keep.keep_state(&copy.volume)?;
             let state = lock(&state);
             // A pin or a removed number may be newer than the list.
-            let large = copy.volume.large_files();
+            let large = &copy.volume.large;
             let is_surplus = match copy.feeder() {
                 QueueFeeder::Layout => !state.is_beyond_layout(head) && large.is_retained(head),
                 QueueFeeder::OwnRules => !state.is_wanted(*head) && !large.is_cached_only(head),
@@ -417,7 +419,9 @@ impl EvictionService {
                 }
             }
             self.free_packs(volume, cached)?;
-            volume.evict(deleted, &known_files(&self.volumes, volume)?)?;
+            volume
+                .contents
+                .evict(deleted, &known_files(&self.volumes, volume)?)?;
             // The cache has grown, which may exceed its limit or leave the disk too full.
             let by_own_rules = batch
                 .iter()

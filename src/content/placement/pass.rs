@@ -298,7 +298,7 @@ impl PlacementService {
                 .damage
                 .get(volume.name())
                 .map_or(0, |damage| damage.chunk_count);
-            volume.large_files().has_chunks()
+            volume.large.has_chunks()
                 && volume
                     .chunks()
                     .is_ok_and(|chunks| chunks.damaged_count() != known)
@@ -428,7 +428,7 @@ impl PlacementService {
 
 /// Updates the retained copies that lack chunks. Looks at all copies only after new damage.
 fn update_damage(volume: &Volume, damage: &mut KnownDamage) -> VolumeResult<()> {
-    let large = volume.large_files();
+    let large = &volume.large;
     let found = if large.has_chunks() {
         volume.chunks()?.damaged_count()
     } else {

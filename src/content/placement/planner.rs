@@ -72,7 +72,7 @@ impl VolumePlanner<'_> {
         let is_old = item.kind == ItemKind::OldVersion;
         let local = match item.head {
             Some(head) if self.damaged.contains(&head) => LocalCopy::Damaged,
-            Some(head) if self.volume.large_files().is_retained(&head) => LocalCopy::Complete,
+            Some(head) if self.volume.large.is_retained(&head) => LocalCopy::Complete,
             _ if self.downloads.is_running(key) => LocalCopy::Arriving,
             _ => LocalCopy::Absent,
         };
@@ -148,7 +148,7 @@ impl VolumePlanner<'_> {
 
     fn is_cached(&self, item: &StoredItem) -> bool {
         item.head
-            .is_some_and(|head| self.volume.large_files().is_cached_only(&head))
+            .is_some_and(|head| self.volume.large.is_cached_only(&head))
     }
 
     fn note_unmarked(&mut self, item: &StoredItem) {

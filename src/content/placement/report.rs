@@ -308,7 +308,7 @@ impl PlacementService {
                 if !is_claimed || is_old || cell.members[cell.own].claims.is_none() {
                     claims[cell.own].is_held = item
                         .head
-                        .is_some_and(|head| volume.large_files().is_retained(&head));
+                        .is_some_and(|head| volume.large.is_retained(&head));
                 }
                 if is_old && !claims.iter().any(|claim| claim.is_held) {
                     return;

@@ -76,7 +76,7 @@ async fn plan(owner: usize, items: &[(StoredItem, &[usize])]) -> (PassOutcome, V
     for (item, holders) in items {
         if holders.contains(&OWN) {
             volume
-                .large_files()
+                .large
                 .mark_retained_unless_cached(item.head.as_slice())
                 .unwrap();
         }

@@ -74,7 +74,7 @@ fn display_path(path: &VolumePath) -> String {
 fn files_at(v: &Arc<Volume>, path: &VolumePath) -> CommandResult<Vec<LargeFileAtPath>> {
     let view = v.settled_view(path);
     v.flush_held()?;
-    let files = ViewPathResolver::new(v, &view).large_files_below(path)?;
+    let files = ViewPathResolver::new(&v.store, &view).large_files_below(path)?;
     if files.is_empty() {
         let what = format!("there is no large file at {}", display_path(path));
         return Err(CommandError::failed(what).hint(format!(
@@ -162,9 +162,9 @@ impl PlacementService {
         p: &LargeFileAtPath,
     ) -> CommandResult<FilePlacement> {
         let head = p.head;
-        let list = v.large_files().manifest_head(&head)?;
+        let list = v.large.manifest_head(&head)?;
         let view = v.view();
-        let paths = &mut ViewPathResolver::new(v, &view);
+        let paths = &mut ViewPathResolver::new(&v.store, &view);
         let reason = self.keep.evaluate_keep_rules(v, &p.path, paths)?;
         let owns = self.owns_item(v, self.keep.item_by_head(v, &head)?.as_ref());
         let is_host = self.roles.hosts_volume(self.members.id(), v.name());
@@ -244,7 +244,7 @@ impl PlacementService {
         if kept == Some(false) && convertible_bytes > 0 {
             let measure = |_: &Arc<Self>, volume: &Arc<Volume>| {
                 Ok(disk_space::measure_tree(
-                    &volume.repo().path().join("objects"),
+                    &volume.repo.path().join("objects"),
                 ))
             };
             let bytes = self.blocking_with(&v, measure).await?;
@@ -269,7 +269,7 @@ impl PlacementService {
         heads.sort_unstable();
         heads.dedup();
         let stays = self.eviction.drop_files(v, heads).await?;
-        let is_voter = !v.ordered().voted_paths().is_empty();
+        let is_voter = !v.ordered.voted_paths().is_empty();
         let why_wanted = if is_voter {
             "this node keeps it as a voter of an ordered directory, or for another file with the same bytes"
         } else {

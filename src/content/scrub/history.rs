@@ -140,7 +140,7 @@ impl ScrubService {
         }
         for volume in self.volumes.all() {
             let name = volume.name();
-            if time_left(name, volume.repo().take_missing_report()).is_zero()
+            if time_left(name, volume.repo.take_missing_report()).is_zero()
                 && let Err(error) = self.complete_history(&volume)
             {
                 jobs::note_error(format!("volume {name}: cannot walk the history"), error);
@@ -195,7 +195,7 @@ impl ScrubService {
     /// Walks the history of a volume, and returns whether objects are lost or damaged that no connected member has
     /// supplied. Unlike [`Self::check_repository`], this does not read all packs. Blocking.
     pub fn lacks_history(&self, volume: &Arc<Volume>) -> VolumeResult<bool> {
-        volume.repo().notice_lost_packs()?;
+        volume.repo.notice_lost_packs()?;
         let check = self.complete_history(volume)?;
         let has_damage = self
             .packs
@@ -212,7 +212,7 @@ impl ScrubService {
     /// Lists the top nodes of the manifests of retained files, and the heads of those of all objects. No commit names those
     /// of objects and git-lfs uploads.
     fn list_kept_manifests(&self, volume: &Arc<Volume>) -> Vec<Oid> {
-        let large = volume.large_files();
+        let large = &volume.large;
         if !large.has_chunks() {
             return Vec::new();
         }

@@ -46,7 +46,7 @@ impl ScrubService {
         volume: &Volume,
         history: &mut HistoryCheck,
     ) -> VolumeResult<()> {
-        let repo = volume.repo();
+        let repo = &volume.repo;
         let _no_prune = repo.lease();
         let mut damaged = list_damaged(repo.path())?;
         damaged.retain(|(id, _)| !history.can_spare(id));

@@ -104,14 +104,14 @@ impl ScrubService {
 
     fn repair_for_readers(&self, volume: &Arc<Volume>) {
         let mut counts = PackCheckCounts::default();
-        volume.repo().answer_readers(|index| {
+        volume.repo.answer_readers(|index| {
             self.check_pack(volume, index, PackCheckSpeed::Full, &mut counts);
         });
     }
 
     /// Retries failed repairs, and checks as many further packs as the allowance covers.
     fn check_next_packs(&self, volume: &Arc<Volume>) {
-        let mut packs = repair::list_packs(volume.repo()).unwrap_or_default();
+        let mut packs = repair::list_packs(&volume.repo).unwrap_or_default();
         let files = packs
             .iter()
             .filter_map(|pack| pack.with_extension("pack").metadata().ok());
@@ -140,7 +140,7 @@ impl ScrubService {
             self.check_pack(volume, index, PackCheckSpeed::Paced, &mut counts);
             // The graph is far smaller than the largest pack, and is checked once in each round through the packs.
             if Some(index) == packs.iter().min()
-                && let Err(error) = repair::drop_damaged_commit_graph(volume.repo())
+                && let Err(error) = repair::drop_damaged_commit_graph(&volume.repo)
             {
                 tracing::warn!(%error, "cannot remove a damaged commit-graph");
             }
@@ -154,10 +154,10 @@ impl ScrubService {
     /// Checks and repairs all packs of a volume at full speed, and completes its history. Blocking.
     pub fn check_repository(&self, volume: &Arc<Volume>) -> VolumeResult<PackCheckCounts> {
         let mut counts = PackCheckCounts::default();
-        let repo = volume.repo();
+        let repo = &volume.repo;
         repo.notice_lost_packs()?;
-        volume.export().forget_lost_objects();
-        if volume.large_files().has_chunks() {
+        volume.export.forget_lost_objects();
+        if volume.large.has_chunks() {
             volume.chunks()?.mend_lost_files()?;
         }
         repair::drop_damaged_commit_graph(repo)?;
@@ -208,14 +208,14 @@ impl ScrubService {
 
     fn try_repair(&self, volume: &Arc<Volume>, index: &Path) {
         let mut fetch = |id: &Oid| self.fetch_object(volume, id);
-        let mut outcome = repair::repair_pack(volume.repo(), index, &mut fetch);
+        let mut outcome = repair::repair_pack(&volume.repo, index, &mut fetch);
         // The export reads the whole history, so each pack gets it once.
         let is_new = |state: &mut PackScrubState| !state.damaged.contains_key(index);
         if outcome.is_err()
             && self.packs.with_state(volume.name(), is_new)
-            && volume.export().recompute_damaged().unwrap_or(false)
+            && volume.export.recompute_damaged().unwrap_or(false)
         {
-            outcome = repair::repair_pack(volume.repo(), index, &mut fetch);
+            outcome = repair::repair_pack(&volume.repo, index, &mut fetch);
         }
 
         let Err(error) = outcome else {
@@ -236,9 +236,9 @@ impl ScrubService {
         let list = |state: &mut PackScrubState| Vec::from_iter(state.damaged.keys().cloned());
         for index in self.packs.with_state(volume.name(), list) {
             let mut fetch = |id: &Oid| self.fetch_object(volume, id);
-            if repair::repair_pack_without(volume.repo(), &index, &mut fetch, can_spare).is_ok() {
+            if repair::repair_pack_without(&volume.repo, &index, &mut fetch, can_spare).is_ok() {
                 self.packs.note_repair(volume.name(), &index);
-                volume.export().forget_lost_objects();
+                volume.export.forget_lost_objects();
             }
         }
     }
@@ -284,19 +284,19 @@ impl ScrubService {
                 ));
             }
             let chunks = volume
-                .large_files()
+                .large
                 .has_chunks()
                 .then(|| volume.chunks().ok())
                 .flatten();
             if let Some(found @ 1..) = chunks.map(|chunks| chunks.damaged_count()) {
                 let is_damaged = |head: &&Oid| {
                     !volume
-                        .large_files()
+                        .large
                         .missing_chunks(head, 1)
                         .is_ok_and(|missing| missing.is_empty())
                 };
                 let outcome = match volume
-                    .large_files()
+                    .large
                     .retained_files()
                     .iter()
                     .filter(is_damaged)

@@ -35,7 +35,8 @@ fn find_fate(volume: &Volume, file: &SharedFile) -> UploadResult<DirectoryFate> 
         return Ok(DirectoryFate::Stayed);
     };
     let before = VolumePath::from_names(&names);
-    Ok(match volume.follow_directory(directory, &before)? {
+    let found = volume.history().follow_directory(directory, &before)?;
+    Ok(match found {
         Some(now) if now == before => DirectoryFate::Stayed,
         Some(now) => DirectoryFate::Moved(now.join(&name)),
         None => DirectoryFate::Deleted,

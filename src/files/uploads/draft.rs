@@ -79,7 +79,7 @@ impl DraftRecord {
     /// Notes which directory is above the path now.
     pub(super) fn note_directory(&mut self, volume: &Volume) -> UploadResult<()> {
         let path = VolumePath::new(&self.path).unwrap_or_default();
-        self.directory = volume.find_directory(&path.parent())?;
+        self.directory = volume.history().find_directory(&path.parent())?;
         Ok(())
     }
 }

@@ -294,8 +294,7 @@ impl OpenFileHandle {
         let is_exclusive = request.creates && request.is_exclusive;
         // A protected volume takes a file only once.
         let volume = self.service.require_volume(&place.volume)?;
-        let is_log =
-            request.appends && !request.truncates && !volume.limits().current().is_protected;
+        let is_log = request.appends && !request.truncates && !volume.limits.current().is_protected;
         let kind = if is_log {
             DraftKind::Edit
         } else {

@@ -113,7 +113,7 @@ impl OpenDraft {
     /// Makes the draft count for the quota with its present size, whether that fits or not.
     pub(super) fn claim_room(&mut self, volume: &Volume) {
         let growth = self.file.len().saturating_sub(self.record.base.size);
-        self.reservation = Some(volume.limits().reserve_anyway(growth));
+        self.reservation = Some(volume.limits.reserve_anyway(growth));
     }
 
     /// Fails unless the draft may grow to `len` bytes.
@@ -121,7 +121,7 @@ impl OpenDraft {
         let reserved = self.reservation.as_ref().map_or(0, QuotaReservation::bytes);
         let growth = len.saturating_sub(self.record.base.size);
         if growth > reserved {
-            let more = volume.limits().reserve(growth - reserved)?;
+            let more = volume.limits.reserve(growth - reserved)?;
             match &mut self.reservation {
                 Some(reservation) => reservation.absorb(more),
                 None => self.reservation = Some(more),
@@ -392,7 +392,7 @@ impl<'a> SharedFileTurn<'a> {
 
     pub(super) fn list_earlier_purges(&self, path: &VolumePath) -> UploadResult<Vec<String>> {
         let volume = self.service.require_volume(&self.place().volume)?;
-        let purges = list_covering_purges(&*volume.removals()?, path, DraftKind::Upload);
+        let purges = list_covering_purges(&*volume.remover.removals()?, path, DraftKind::Upload);
         Ok(purges.iter().map(ToString::to_string).collect())
     }
 

@@ -278,7 +278,7 @@ impl UploadService {
     pub(super) fn find_purge(&self, file: &SharedFile) -> Option<DraftPurge> {
         let place = file.summary().place.clone();
         let volume = self.volumes.get(&place.volume)?;
-        let removals = volume.removals().ok()?;
+        let removals = volume.remover.removals().ok()?;
         let summary = file.summary();
         let draft = summary.draft.as_ref()?;
         let record = &draft.record;

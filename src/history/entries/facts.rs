@@ -107,8 +107,8 @@ pub(super) fn read_facts(
     commit: &AuthoredCommit,
     positions: &HashMap<Dot, usize>,
 ) -> VolumeResult<Option<BurstCommit>> {
-    let old = volume.view_of(&commit.parents)?;
-    let new = volume.view_of(&[commit.record])?;
+    let old = volume.store.view_of(&commit.parents)?;
+    let new = volume.store.view_of(&[commit.record])?;
     let both = LayeredStore::new(old.stage.clone(), new.stage.clone());
     let src = RecordStore::new(&both, volume.cache());
 

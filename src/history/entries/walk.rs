@@ -86,8 +86,8 @@ fn classify_subject(subject: &str) -> HistoryEntryKind {
 
 /// Returns whether a subject is that of a folder's commit, which begins with the name of a changed file.
 fn is_named_after_file(volume: &Volume, step: &AuthoredCommit) -> VolumeResult<bool> {
-    let old = volume.view_of(&step.parents)?;
-    let new = volume.view_of(&[step.record])?;
+    let old = volume.store.view_of(&step.parents)?;
+    let new = volume.store.view_of(&[step.record])?;
     let files = compare_views(volume, &old, &new)?.into_values();
     Ok(files.filter_map(|file| file.after).any(|file| {
         let rest = step.subject.strip_prefix(&file.place.name.to_string());
@@ -97,13 +97,13 @@ fn is_named_after_file(volume: &Volume, step: &AuthoredCommit) -> VolumeResult<b
 
 impl AuthoredCommit {
     fn read(volume: &Volume, record: RecordCommit) -> VolumeResult<Self> {
-        let repo = &**volume.repo();
+        let repo = &*volume.repo;
         let mut step = Self {
             record: record.id,
             parents: record.frontier,
             stamp: record.head.stamp,
             node: record.head.node,
-            time_ms: volume.commit_times().time_of(record.head.stamp).ms,
+            time_ms: volume.store.commit_times().time_of(record.head.stamp).ms,
             content: record.head.content,
             own_content: None,
             pushed: None,
@@ -184,8 +184,7 @@ pub(super) struct AuthoredCommitWalk<'a> {
 
 impl<'a> AuthoredCommitWalk<'a> {
     pub(super) fn new(volume: &'a Volume, heads: &[Oid]) -> VolumeResult<Self> {
-        let mut earlier =
-            Ancestry::new(&**volume.repo(), heads.to_vec(), AncestryOrder::LatestFirst);
+        let mut earlier = Ancestry::new(&*volume.repo, heads.to_vec(), AncestryOrder::LatestFirst);
         Ok(Self {
             volume,
             next: earlier.try_next()?,

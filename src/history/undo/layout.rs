@@ -411,7 +411,7 @@ impl<'a> LayoutChecker<'a> {
         let hidden = if let Some(hidden) = self.hidden.take() {
             hidden
         } else {
-            let export = present.volume.export();
+            let export = &present.volume.export;
             let view = present.reader.view;
             let heads = self.past.view.heads.iter();
             let contents = Vec::from_iter(heads.filter_map(|head| head.content));

@@ -109,7 +109,7 @@ impl FuseAdapter {
 
         let rest = list.partition_point(|e| e.cookie <= offset);
         for e in list.iter().skip(rest) {
-            let stat = match self.fs.lookup_entry(ino, e) {
+            let stat = match self.fs.lookup(ino, e.name.as_bytes()) {
                 Ok(Some(s)) => s,
                 Ok(None) | Err(VolumeError::Denied) => continue,
                 // An error reply would leak the references of the entries added so far. Reply with

@@ -45,7 +45,7 @@ impl FuseAdapter {
         let backings = &self.shared.backings;
         let handle = self.new_handle(stat.ino, flags);
         if backings.is_supported(stat.ino)
-            && let Ok(file) = self.fs.volume().local().writable_file(stat.ino)
+            && let Ok(file) = self.fs.volume().local.writable_file(stat.ino)
         {
             let mode = self.local_passthrough_mode(writes(OpenFlags(flags)));
             match backings.reply_created(&attr(stat), handle, &file, mode, reply) {

@@ -291,11 +291,11 @@ impl FuseAdapter {
         list.requests.push(request);
         drop(list);
         // The lock in the way may have ended since the attempt.
-        self.fs.volume().ordered().board().wake_locks();
+        self.fs.volume().ordered.board().wake_locks();
     }
 
     fn serve_waiting_locks(&self) {
-        let board = self.fs.volume().ordered().board();
+        let board = self.fs.volume().ordered.board();
         let waiters = &self.shared.lock_waiters;
         let mut checks_at = Instant::now() + SIGNAL_INTERVAL.0;
         loop {

@@ -168,7 +168,7 @@ impl FuseMount {
             KernelInvalidator::start(kernel, device, reader.clone(), id, events.clone())?;
         events.start(reader, dir, session.notifier())?;
         let _it_is_set_once = shared.pages.set(session.notifier());
-        volume.watch(id, Arc::new(invalidator));
+        volume.mounts.add(id, Arc::new(invalidator));
         Ok(Self {
             id,
             dir: dir.to_owned(),
@@ -312,7 +312,7 @@ impl FuseMount {
         } else {
             Ok(())
         };
-        self.volume.unwatch(self.id);
+        self.volume.mounts.remove(self.id);
         self.shared.release_covered();
         // The session's destructor would wait for open files and unmount again, possibly hitting a
         // newer mount.

@@ -62,7 +62,7 @@ impl KernelInvalidator {
         events: Arc<WatchEvents>,
     ) -> io::Result<Self> {
         let volume = fs.volume().clone();
-        volume.size_holds().add_mount(mount);
+        volume.size_holds.add_mount(mount);
         let shared = Arc::new(InvalidationQueue::default());
         let theirs = Arc::clone(&shared);
         let keeps_device_open = notifier.clone();
@@ -79,14 +79,14 @@ impl KernelInvalidator {
                         notify(&notifier, &s);
                         if let CacheInvalidation::Grown { ino, len, .. } = s {
                             // The padded last page is gone, so the kernel may learn the new size.
-                            volume.size_holds().reveal(mount, ino, len);
+                            volume.size_holds.reveal(mount, ino, len);
                             notify(&notifier, &s);
-                            volume.size_holds().release(mount, ino, len);
+                            volume.size_holds.release(mount, ino, len);
                         }
                     }
                     events.push(changes);
                 }
-                volume.size_holds().remove_mount(mount);
+                volume.size_holds.remove_mount(mount);
                 events.close();
             })?;
         Ok(Self {

@@ -41,7 +41,7 @@ pub(super) fn writes(flags: OpenFlags) -> bool {
 /// an append through another folder could land between the parts.
 pub(super) fn appends_uncached(fs: &VolumeFs, flags: i32) -> bool {
     flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY | libc::O_APPEND
-        && fs.volume().has_several_mounts()
+        && fs.volume().mounts.count() > 1
 }
 
 /// The arguments of a request to create and open a file.
@@ -121,10 +121,10 @@ impl FuseAdapter {
         }
 
         let needs_source = (!access.write || access.keeps_content)
-            && self.fs.volume().holds().replaceable_content(ino).is_some();
+            && self.fs.volume().holds.replaceable_content(ino).is_some();
         let answer = move |this: &Self, mut admitted: Result<(), VolumeError>| {
             if needs_source && admitted.is_ok() {
-                admitted = this.fs.volume().holds().confirm_source(ino);
+                admitted = this.fs.volume().holds.confirm_source(ino);
             }
             match admitted {
                 Ok(()) => this.open_file(ino, flags, access, reply),

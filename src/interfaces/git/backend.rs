@@ -78,7 +78,7 @@ impl GitBackend {
         let is_admin = grant.rights >= AccessRights::Admin;
         let asked = updates.clone();
         let pushing = self.with_volume(name, move |volume| {
-            if !is_admin && volume.pushes().rewrites_default_branch(&asked)? {
+            if !is_admin && volume.pushes.rewrites_default_branch(&asked)? {
                 let why = "a forced push of the default branch needs a token with --rights admin";
                 return Ok(vec![Err(why.to_owned()); asked.len()]);
             }
@@ -108,13 +108,13 @@ fn failed(e: impl std::fmt::Display) -> GitRefusal {
 
 fn screen_fetch(volume: &Volume, fetch: &UploadPackRequest) -> VolumeResult<FetchVerdict> {
     let named = [fetch.wants.as_slice(), &fetch.haves].concat();
-    let mut unexported = HashSet::from_iter(volume.export().unexported_objects(named.clone())?);
+    let mut unexported = HashSet::from_iter(volume.export.unexported_objects(named.clone())?);
     let is_allowed =
         |unexported: &HashSet<_>| !fetch.wants.iter().any(|id| unexported.contains(id));
     if !is_allowed(&unexported) {
         // The client may have the id from another node, ahead of this node's refs.
         volume.publish_main()?;
-        unexported = HashSet::from_iter(volume.export().unexported_objects(named)?);
+        unexported = HashSet::from_iter(volume.export.unexported_objects(named)?);
     }
 
     let mut verdict = FetchVerdict::default();
@@ -122,9 +122,9 @@ fn screen_fetch(volume: &Volume, fetch: &UploadPackRequest) -> VolumeResult<Fetc
         let mut haves = fetch.haves.clone();
         haves.retain(|id| !unexported.contains(id));
         verdict.brings_pointers = volume
-            .export()
+            .export
             .brings_pointers(&fetch.wants, haves.first().copied())?;
-        let cut_ms = volume.remover().fetch_reaches_cut(&fetch.wants, &haves)?;
+        let cut_ms = volume.remover.fetch_reaches_cut(&fetch.wants, &haves)?;
         verdict.history_from = cut_ms.map(|ms| i64::try_from(ms / 1000).unwrap_or(i64::MAX));
     }
     verdict.unexported = unexported;
@@ -152,7 +152,7 @@ impl GitHost for GitBackend {
             if let Some(volume) = self.volumes.get(name) {
                 let purged = wait_until_purged(&volume, PURGE_WAIT).await;
                 purged.map_err(GitRefusal::Busy)?;
-                return Ok(volume.repo().path().to_owned());
+                return Ok(volume.repo.path().to_owned());
             }
             if let Some(why) = self.volumes.open_failures().get(name) {
                 return Err(failed(why));
@@ -184,7 +184,7 @@ impl GitHost for GitBackend {
             // A push makes this node a guest of a volume that other nodes store.
             let receipt = self.volumes.await_receipt(volume.name()).await;
             receipt.map_err(|error| GitRefusal::Busy(error.to_string()))?;
-            Ok(volume.repo().path().to_owned())
+            Ok(volume.repo.path().to_owned())
         })
     }
 
@@ -240,10 +240,10 @@ impl GitHost for GitBackend {
         Box::pin(async move {
             let room = IncomingRoom::for_objects(&self.volumes, name);
             let admit = move |volume: &Arc<Volume>| {
-                let lease = volume.repo().lease();
-                let accepts_shallow = !volume.removals()?.points.is_empty();
+                let lease = volume.repo.lease();
+                let accepts_shallow = !volume.remover.removals()?.points.is_empty();
                 if accepts_shallow {
-                    volume.remover().expect_shallow_commits(shallow)?;
+                    volume.remover.expect_shallow_commits(shallow)?;
                 }
                 Ok(PushAdmission {
                     guard: Some(Arc::new(lease)),
@@ -277,7 +277,7 @@ impl GitHost for GitBackend {
                 sizes.await.map_err(|e| e.to_string())??;
 
                 let found =
-                    self.with_volume(name, move |volume| volume.remover().find_purged_in(&dir));
+                    self.with_volume(name, move |volume| volume.remover.find_purged_in(&dir));
                 if let Some(blob) = found.await.map_err(|e| e.to_string())? {
                     return Err(format!(
                         "this push would bring back content that was purged (blob {blob}). \

@@ -70,7 +70,7 @@ impl LfsBackend {
     fn volume(&self, name: &VolumeName) -> LfsResult<Arc<Volume>> {
         let v = self.volumes.get(name);
         let volume = v.ok_or_else(|| LfsRefusal::NotFound(name.clone()))?;
-        if volume.remover().has_applied_purges() {
+        if volume.remover.has_applied_purges() {
             Ok(volume)
         } else {
             Err(LfsRefusal::Busy(format!(
@@ -256,7 +256,7 @@ impl LfsHost for LfsBackend {
         file: TempPath,
     ) -> BoxFuture<'a, LfsResult<()>> {
         Box::pin(async move {
-            let checked = self.volume(name)?.remover().check_large_not_purged(&id);
+            let checked = self.volume(name)?.remover.check_large_not_purged(&id);
             checked.map_err(|_| LfsRefusal::Purged(id))?;
             self.with_index(name, move |index| index.store_upload(&id, file))
                 .await?;

@@ -43,7 +43,7 @@ pub(super) async fn in_history(
         // A cut or a purge may have removed a known commit.
         let stored = known
             .iter()
-            .filter(|id| volume.repo().has(id).unwrap_or(false));
+            .filter(|id| volume.repo.has(id).unwrap_or(false));
         revisions.extend(stored.map(|id| format!("^{id}")));
         list_pointers(volume, &revisions)
     };
@@ -70,7 +70,7 @@ pub(super) async fn in_folder(volume: &Arc<Volume>) -> CommandResult<HashSet<Lfs
 }
 
 fn list_pointers(volume: &Volume, revisions: &[String]) -> CommandResult<HashSet<LfsPointer>> {
-    let repo = volume.repo();
+    let repo = &volume.repo;
     let _lease = repo.lease();
     repo.refresh();
     // git reads only packs. With files for input and errors, no pipe but the output can fill up.
@@ -115,7 +115,7 @@ fn read_pointers(
 ) -> CommandResult<HashSet<LfsPointer>> {
     let mut found = HashSet::new();
     for blob in blobs {
-        match volume.repo().get(&blob?, ObjectKind::Blob) {
+        match volume.repo.get(&blob?, ObjectKind::Blob) {
             Ok(text) => {
                 found.extend(
                     parse_loose_pointer(&text).map(|(sha256, len)| LfsPointer { sha256, len }),

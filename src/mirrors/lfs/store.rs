@@ -66,7 +66,7 @@ impl MirrorContentStore {
             }
             let mut selected = Vec::new();
             for pointer in pointers {
-                let purge = volume.remover().check_large_not_purged(&pointer.sha256);
+                let purge = volume.remover.check_large_not_purged(&pointer.sha256);
                 let is_needless = purge.is_err()
                     || match direction {
                         LfsDirection::Upload => is_expired(index, volume, pointer)?,
@@ -202,7 +202,7 @@ fn index_history(
     // A cut removes the manifests of old versions.
     let stored = heads
         .into_iter()
-        .filter(|head| volume.large_files().manifest_head(head).is_ok());
+        .filter(|head| volume.large.manifest_head(head).is_ok());
     Ok(index.insert_heads(stored)?)
 }
 
@@ -214,7 +214,7 @@ fn is_stored(index: &LargeFileIndex, pointer: LfsPointer) -> CommandResult<bool>
 fn is_expired(index: &LargeFileIndex, volume: &Volume, pointer: LfsPointer) -> CommandResult<bool> {
     let head = index.head(&pointer.sha256);
     Ok(
-        head.is_some_and(|head| volume.large_files().has_expired(&head_id(&head)))
+        head.is_some_and(|head| volume.large.has_expired(&head_id(&head)))
             && !is_stored(index, pointer)?,
     )
 }

@@ -62,13 +62,13 @@ impl FormerPaths {
     ) -> CommandResult<Self> {
         let cache = TrieCache::new(CACHE_BYTES_MAX);
         let src = RecordStore::new(&*view.stage, &cache);
-        let history = StoredHistory(volume.repo());
+        let history = StoredHistory(&volume.repo);
         let decode = |id: &Oid| commit::decode(&history, id).map_err(VolumeError::from);
 
         let mut found = Self::default();
         for child in Ancestry::new(&history, view.head_ids(), AncestryOrder::DepthFirst) {
             let child = child.map_err(VolumeError::from)?;
-            let time = volume.repo().commit_times().time_of(child.head.stamp);
+            let time = volume.repo.commit_times().time_of(child.head.stamp);
             let time_ms = if time.is_reliable {
                 time.ms
             } else {

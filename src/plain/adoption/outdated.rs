@@ -101,9 +101,9 @@ impl OriginalsJudge<'_> {
         if original.is_directory() || kind == FileKind::Dir {
             return original.is_directory() && kind == FileKind::Dir;
         }
-        let large = self.volume.large_files();
+        let large = &self.volume.large;
         let len = match kind {
-            FileKind::File => self.volume.repo().size(&blob).ok(),
+            FileKind::File => self.volume.repo.size(&blob).ok(),
             FileKind::Large => large.manifest_head(&blob).ok().map(|head| head.len),
             _ => None,
         };
@@ -301,7 +301,7 @@ impl AdoptionService {
         let judge = self.blocking_with(&volume, move |this, volume| {
             let originals = open_callers_directory(place.pid, place.descriptor)?;
             let judge = || this.judge_originals(volume, &originals);
-            let outdated = volume.repo().read_across_prunes(judge)?;
+            let outdated = volume.repo.read_across_prunes(judge)?;
             this.find_other_copies(volume, outdated)
         });
         let mut outdated = judge.await?;
@@ -334,7 +334,7 @@ impl AdoptionService {
         let former = FormerPaths::collect(volume, &view, &is_wanted)?;
 
         let mut purged = HashMap::new();
-        for (sha256, blobs) in &volume.removals()?.by_sha256 {
+        for (sha256, blobs) in &volume.remover.removals()?.by_sha256 {
             purged.extend(blobs.iter().map(|blob| (*blob, *sha256)));
         }
         let history = self.volumes.history(volume);
@@ -354,7 +354,7 @@ impl AdoptionService {
         volume: &Arc<Volume>,
         outdated: OutdatedPaths,
     ) -> CommandResult<Vec<(OutdatedOriginal, Option<Oid>)>> {
-        let large = volume.large_files();
+        let large = &volume.large;
         let mut contents = outdated.values().filter_map(|known| known.former);
         let has_policy = contents.any(|(kind, _)| kind == FileKind::Large)
             && self.surveyor.refresh_expired(volume)?;

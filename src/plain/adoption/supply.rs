@@ -69,7 +69,7 @@ impl AdoptionService {
 
         // The folder withholds a repository or a database until its content is here, and the comparison must see them.
         self.blocking_with(&plan.volume, |_, volume| {
-            Ok(volume.holds().review(&ContentOutlook::default())?)
+            Ok(volume.holds.review(&ContentOutlook::default())?)
         })
         .await?;
         Ok(supplied)
@@ -81,7 +81,7 @@ impl AdoptionService {
         let mut missing = HashMap::new();
         let mut lens = HashSet::new();
         for head in self.keep.list_missing_content(&volume)? {
-            let manifest = volume.large_files().manifest_head(&head)?;
+            let manifest = volume.large.manifest_head(&head)?;
             missing.insert(manifest.sha256, head);
             lens.insert(manifest.len);
         }
@@ -111,7 +111,7 @@ impl AdoptionService {
             return Ok(false);
         };
         // Another original, or a purge, may have come since the plan.
-        if plan.volume.large_files().is_complete(head)? {
+        if plan.volume.large.is_complete(head)? {
             return Ok(false);
         }
         plan.volume.check_readable(FileKind::Large, *head)?;
@@ -135,11 +135,11 @@ impl AdoptionService {
         let copy = index.create_temp_file()?;
         let len = stat.0.stx_size;
         copy_ranges(original, copy.as_file(), len, &AtomicU64::default())?;
-        let is_upload = volume.recent_uploads().contains_key(&sha256);
+        let is_upload = volume.expiry.recent_uploads().contains_key(&sha256);
         index.add_expecting(copy.into_temp_path(), Some(sha256))?;
         // The history names this content, which therefore needs no time for a push to follow.
         if !is_upload {
-            volume.forget_upload(&sha256);
+            volume.expiry.forget_upload(&sha256);
         }
         self.keep.note_local_copy();
         Ok(true)

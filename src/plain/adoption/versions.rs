@@ -98,7 +98,8 @@ fn is_ignored(volume: &Volume, dir: u64, name: &EntryName) -> CommandResult<bool
     let documents = companion_originals(name.as_bytes());
     let documents = documents.filter_map(|document| EntryName::new(document).ok());
     for candidate in documents.chain([name.clone()]) {
-        if volume.ignores(dir, &candidate, EntryClass::NonDirectory)? {
+        let rules = &volume.local_rules;
+        if rules.ignores(dir, &candidate, EntryClass::NonDirectory)? {
             return Ok(true);
         }
     }
@@ -107,9 +108,9 @@ fn is_ignored(volume: &Volume, dir: u64, name: &EntryName) -> CommandResult<bool
 
 /// Returns whether a name has a local entry. The entry stays local even if no pattern names it any more.
 fn has_local_entry(volume: &Volume, dirs: &[FileId], name: &EntryName) -> CommandResult<bool> {
-    for parent in volume.local().parents_among(dirs) {
+    for parent in volume.local.parents_among(dirs) {
         let name = name.clone();
-        if volume.local().peek(&LocalName { parent, name })?.is_some() {
+        if volume.local.peek(&LocalName { parent, name })?.is_some() {
             return Ok(true);
         }
     }

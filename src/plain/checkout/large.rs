@@ -58,7 +58,7 @@ impl LargeFileCopy {
             let read = || self.source.read(&content, at, BLOCK_BYTES);
             let block = self
                 .source
-                .large_files()
+                .large
                 .retry_with_fetch(read)
                 .map_err(io::Error::other)?;
             if block.is_empty() {

@@ -183,7 +183,7 @@ impl VolumeCheckout {
         stop: &CancellationToken,
     ) {
         // The view that is taken below has these purges.
-        let removals = self.volume.removals().unwrap_or_default();
+        let removals = self.volume.remover.removals().unwrap_or_default();
         let has_new_purge = removals.purges.len() > self.applied_purges;
         self.finish_view(out, stop);
 
@@ -655,7 +655,7 @@ impl VolumeCheckout {
 }
 
 fn list_changes(volume: &Volume, old: &View, new: &View) -> DuePaths {
-    match volume.changed_paths(old, new, VolumePath::ROOT) {
+    match volume.history().changed_paths(old, new, VolumePath::ROOT) {
         Ok(comparison) if comparison.is_complete => {
             // The root has attributes too, but is no name of any directory.
             let paths = comparison

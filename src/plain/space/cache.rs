@@ -56,9 +56,9 @@ impl<T: Default> VolumeCache<T> {
         work: impl Fn(&mut T) -> VolumeResult<R>,
     ) -> VolumeResult<R> {
         let shared = self.find_or_add(volume);
-        volume.repo().read_across_prunes(|| {
+        volume.repo.read_across_prunes(|| {
             let mut slot = lock(&shared);
-            let prunes = volume.repo().prune_count();
+            let prunes = volume.repo.prune_count();
             // A commit that waits for disk space exists in memory only, and may be made anew.
             let is_stored = !volume.is_waiting_for_space();
             let kept = slot.take().filter(|(began, _)| *began == prunes);

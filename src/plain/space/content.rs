@@ -74,7 +74,7 @@ pub(super) struct ContentCounter {
 impl CountBasis {
     fn read(volume: &Volume, view: &View) -> VolumeResult<Self> {
         let mut pack_indexes = Vec::new();
-        for entry in fs::read_dir(volume.repo().pack_dir())? {
+        for entry in fs::read_dir(volume.repo.pack_dir())? {
             let path = entry?.path();
             if path.extension().is_some_and(|suffix| suffix == "idx") {
                 pack_indexes.push(path);
@@ -82,7 +82,7 @@ impl CountBasis {
         }
         pack_indexes.sort();
 
-        let large = volume.large_files();
+        let large = &volume.large;
         // Opening a chunk store would create it.
         let chunks = large.has_chunks().then(|| large.chunks()).transpose()?;
         Ok(Self {
@@ -128,7 +128,7 @@ impl LargeVersionSizes {
         for version in &versions {
             let _timer = OperationTimer::start(LARGE_FILE_STEP);
             // The manifest of a purged version is gone, and so are its chunks.
-            let stored = volume.count_stored_bytes(&version.head, &mut counted);
+            let stored = volume.large.count_stored_bytes(&version.head, &mut counted);
             bytes.push(stored.unwrap_or(0));
         }
         *self = Self {

@@ -130,7 +130,7 @@ fn measure_version(volume: &Volume, view: &View, kind: FileKind, blob: &Oid) -> 
     let length = match kind {
         FileKind::Large => read().and_then(|head| Some(manifest::parse_head(&head).ok()?.len)),
         FileKind::File | FileKind::Symlink => {
-            let stored = volume.repo().size(blob).ok();
+            let stored = volume.repo.size(blob).ok();
             stored.or_else(|| Some(read()?.len() as u64))
         }
         _ => None,
@@ -192,7 +192,7 @@ impl SpaceService {
         self.caches.directories.with(volume, |index| {
             let view = volume.view();
             index.update(volume, &view)?;
-            let ids = ViewPathResolver::new(volume, &view).ids_at(path)?;
+            let ids = ViewPathResolver::new(&volume.store, &view).ids_at(path)?;
             Ok(index.table.measure(&ids))
         })
     }

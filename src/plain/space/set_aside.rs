@@ -191,7 +191,7 @@ impl SpaceService {
         let volumes = self.volumes.all();
         let mut all = self.list_aside_elsewhere();
         for volume in &volumes {
-            all.extend(self.list_aside_in(volume, &volume.local_entries()?));
+            all.extend(self.list_aside_in(volume, &volume.local_rules.entries()?));
         }
         let selected = select(&all, state, names)?;
         if selected.len() > ITEMS_MAX {
@@ -215,7 +215,7 @@ impl SpaceService {
                 tracing::info!(path = %place.display(), "removed what was set aside");
             }
             for volume in &volumes {
-                volume.local().forget_empty_directories();
+                volume.local.forget_empty_directories();
             }
         }
         Ok(SetAsideRemoval {

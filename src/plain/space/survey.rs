@@ -88,7 +88,7 @@ impl SpaceSurvey {
 
     fn mark_volume(&mut self, volume: &Volume, name: &VolumeName, local: Vec<LocalEntry>) {
         let position = self.volumes.len();
-        let repository = volume.repo().path().to_owned();
+        let repository = volume.repo.path().to_owned();
         self.marks
             .push((repository, PathMark::Repository(position)));
         for place in [volume.dir().to_owned(), volume.dir().join(LINK)] {
@@ -191,7 +191,7 @@ impl SpaceService {
     fn survey_volume(&self, volume: &Arc<Volume>, survey: &mut SpaceSurvey) {
         let name = self.volumes.name_of(volume.name());
         drop(volume.settled_view(VolumePath::ROOT));
-        let local = survey.or_note(&name, volume.local_entries());
+        let local = survey.or_note(&name, volume.local_rules.entries());
         survey.add_set_aside(self.list_aside_in(volume, &local));
         // All of a removed volume is set aside.
         if self.volumes.roles.is_removed(volume.name()) {

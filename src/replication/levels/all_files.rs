@@ -27,7 +27,7 @@ use super::wire::{ReplicaClaim, ReplicaItem};
 
 /// Returns whether the volume has so many large files that a question about all of them pays. Blocking.
 pub fn has_many_files(volume: &Volume) -> VolumeResult<bool> {
-    let count = volume.large_files().with_file_list(LargeFileList::count)?;
+    let count = volume.large.with_file_list(LargeFileList::count)?;
     Ok(count > Thresholds::current().single_file_questions)
 }
 
@@ -89,7 +89,7 @@ impl LevelService {
         let expects_content = is_receiving || may_wait;
         let has_numbers = self.passes.is_active();
 
-        volume.large_files().with_file_list(|list| {
+        volume.large.with_file_list(|list| {
             // A later view may lack a version that the asking node has written.
             let has_same_view = list.view().is_some_and(|view| view.head_dots() == heads);
             let keeps_all = wanted

@@ -135,7 +135,7 @@ impl LevelService {
             return Ok(vec![ReplicaState::Pending; claim.items.len()]);
         };
         // Admitted heads are otherwise synced later, outside the path to a reader.
-        volume.journal().sync(volume.journal().last())?;
+        volume.journal.sync(volume.journal.last())?;
         if claim.items.iter().any(|item| {
             matches!(
                 item,
@@ -152,7 +152,7 @@ impl LevelService {
             unwanted = self.keep.list_unwanted_old_versions(&volume)?;
         }
 
-        let mut paths = ViewPathResolver::new(&volume, &view);
+        let mut paths = ViewPathResolver::new(&volume.store, &view);
         let mut complete = Vec::new();
         let state = |item: &ReplicaItem| match item {
             ReplicaItem::Commits => Ok(ReplicaState::Durable),
@@ -186,18 +186,16 @@ impl LevelService {
         let states = claim.items.iter().map(state).collect();
         // The files of one claim share their syncs.
         for head in &complete {
-            volume.large_files().make_durable(head)?;
+            volume.large.make_durable(head)?;
             // A flush that has failed on another thread takes its chunks along.
-            if !volume.large_files().is_complete(head)? {
+            if !volume.large.is_complete(head)? {
                 return Ok(vec![ReplicaState::Pending; claim.items.len()]);
             }
         }
-        volume
-            .large_files()
-            .mark_retained_unless_cached(&complete)?;
+        volume.large.mark_retained_unless_cached(&complete)?;
 
         // The writer may rely on this node's folders showing what the node has confirmed.
-        if volume.holds().are_shown() {
+        if volume.holds.are_shown() {
             self.holds.review(&volume)?;
         }
         states
@@ -256,8 +254,7 @@ impl LevelService {
         is_kept: bool,
         complete: &mut Vec<Oid>,
     ) -> VolumeResult<ReplicaState> {
-        let Some(head) = head.filter(|head| is_kept || volume.large_files().is_retained(head))
-        else {
+        let Some(head) = head.filter(|head| is_kept || volume.large.is_retained(head)) else {
             return Ok(if is_kept {
                 ReplicaState::Pending
             } else {
@@ -265,10 +262,10 @@ impl LevelService {
             });
         };
         if is_kept {
-            volume.large_files().unmark_cached(&[head])?;
+            volume.large.unmark_cached(&[head])?;
         }
 
-        let is_complete = volume.large_files().missing_chunks(&head, 1)?.is_empty();
+        let is_complete = volume.large.missing_chunks(&head, 1)?.is_empty();
         if is_complete {
             complete.push(head);
         } else if is_kept {
@@ -323,10 +320,9 @@ impl LevelService {
         let reader = PathReader::open(volume, history, path, None, PathVisibility::Folder)?;
         let entry = reader.find(path)?;
         let is_complete = match &entry {
-            Some(entry) if entry.kind == FileKind::Large => volume
-                .large_files()
-                .missing_chunks(&entry.blob, 1)?
-                .is_empty(),
+            Some(entry) if entry.kind == FileKind::Large => {
+                volume.large.missing_chunks(&entry.blob, 1)?.is_empty()
+            }
             other => other.is_some(),
         };
         Ok(PathVersion {

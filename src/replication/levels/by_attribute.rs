@@ -30,10 +30,10 @@ pub const LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the content that a blob names, if the blob is a git-lfs pointer.
 fn read_pointer(volume: &Volume, blob: &Oid) -> VolumeResult<Option<Sha256>> {
-    if volume.repo().size(blob)? >= POINTER_BYTES_MAX as u64 {
+    if volume.repo.size(blob)? >= POINTER_BYTES_MAX as u64 {
         return Ok(None);
     }
-    let bytes = volume.repo().get(blob, ObjectKind::Blob)?;
+    let bytes = volume.repo.get(blob, ObjectKind::Blob)?;
     Ok(parse_pointer(&bytes).map(|(sha256, _)| sha256))
 }
 

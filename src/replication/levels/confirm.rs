@@ -99,7 +99,7 @@ impl LevelService {
                     items = vec![large(path.as_bytes(), entry.blob)];
                 }
                 Some(entry) if entry.kind == FileKind::Dir => {
-                    let mut paths = ViewPathResolver::new(volume, view);
+                    let mut paths = ViewPathResolver::new(&volume.store, view);
                     for file in paths.large_files_below(path)? {
                         items.extend(file.heads.iter().map(|head| large(&file.path, *head)));
                     }
@@ -296,7 +296,7 @@ impl LevelService {
             let volume = this.volumes.require(Some(claim.volume.clone()))?;
             let peers = this.members.require_peers()?;
             let view = volume.view();
-            let mut paths = ViewPathResolver::new(&volume, &view);
+            let mut paths = ViewPathResolver::new(&volume.store, &view);
             let mut keeps = |node: NodeId, item: &ReplicaItem| {
                 let gossiped = |key: &str| {
                     if node == this.members.id() {
@@ -375,6 +375,7 @@ impl LevelService {
 }
 
 /// Lets a volume's `fsync` wait for other nodes.
+#[derive(Debug)]
 pub(crate) struct SyncWaiter {
     pub(crate) levels: Weak<LevelService>,
     pub(crate) volume: VolumeName,

@@ -16,7 +16,7 @@ fn name_path(path: &[u8]) -> Option<String> {
 
 /// Names a damaged large file of the view.
 fn name_any_damaged_file(volume: &Volume) -> VolumeResult<Option<String>> {
-    let large = volume.large_files();
+    let large = &volume.large;
     let unsecured = large.with_file_list(|list| {
         Vec::from_iter(
             list.heads()
@@ -27,7 +27,7 @@ fn name_any_damaged_file(volume: &Volume) -> VolumeResult<Option<String>> {
         return Ok(None);
     };
     let view = volume.view();
-    let path = ViewPathResolver::new(volume, &view).path(*id)?;
+    let path = ViewPathResolver::new(&volume.store, &view).path(*id)?;
     Ok(path.and_then(|path| name_path(&path)))
 }
 
@@ -37,7 +37,7 @@ impl LevelService {
         let Some(volume) = self.volumes.get(&claim.volume) else {
             return Ok(None);
         };
-        let is_damaged = |head: Oid| volume.large_files().is_damaged(&head);
+        let is_damaged = |head: Oid| volume.large.is_damaged(&head);
         for item in &claim.items {
             let name = match item {
                 ReplicaItem::Commits => None,

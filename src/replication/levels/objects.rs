@@ -89,7 +89,7 @@ impl LevelService {
             ObjectChange::Spread => record(ObjectFate::Replicated).await?,
             ObjectChange::Delete => {
                 self.members.refuse_if_writer()?;
-                volume.limits().require_unprotected(id)?;
+                volume.limits.require_unprotected(id)?;
                 record(ObjectFate::Deleted).await?
             }
         };

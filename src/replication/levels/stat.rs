@@ -15,7 +15,7 @@ impl LevelService {
     pub(super) fn stat_path(&self, of: PathRequest) -> CommandResult<PathFacts> {
         let volume = self.volumes.require(of.volume)?;
         let path = &of.path;
-        let shown = volume.holds().shown_at(path)?.map(|shown| match shown {
+        let shown = volume.holds.shown_at(path)?.map(|shown| match shown {
             ShownMeanwhile::EarlierGroup => EarlierState::EarlierGroup,
             _ => EarlierState::LastCompleteVersion,
         });
@@ -45,7 +45,7 @@ impl LevelService {
             FileKind::Symlink => ("symlink", None),
             _ => ("special", None),
         };
-        let large = ViewPathResolver::new(&volume, &view).large_files_below(path)?;
+        let large = ViewPathResolver::new(&volume.store, &view).large_files_below(path)?;
         Ok(PathFacts {
             size,
             large_files: large.len() as u64,

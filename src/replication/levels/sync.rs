@@ -164,9 +164,7 @@ struct PendingWrites {
 /// Returns whether this node can still pass an old version on. No wait mends a damaged one, and its file has been
 /// replaced or deleted, so only the health check reports it. Blocking.
 fn can_spread(volume: &Volume, item: &InventoryItem) -> bool {
-    !item
-        .head
-        .is_some_and(|head| volume.large_files().is_damaged(&head))
+    !item.head.is_some_and(|head| volume.large.is_damaged(&head))
 }
 
 /// Returns the SHA-256 of each intact old version that the policy keeps. Blocking.

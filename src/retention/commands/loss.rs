@@ -41,6 +41,7 @@ fn add_history(
         None => (
             0,
             volume
+                .remover
                 .removals()?
                 .snapshots()
                 .into_iter()
@@ -49,11 +50,9 @@ fn add_history(
         ),
     };
     loss.commits = plan.expired_commits.saturating_sub(expired_before);
-    let point_ms = plan
-        .cut
-        .points
-        .first()
-        .map_or(0, |point| volume.commit_times().time_of(point.stamp).ms);
+    let point_ms = plan.cut.points.first().map_or(0, |point| {
+        volume.store.commit_times().time_of(point.stamp).ms
+    });
     let is_lost = |old: &&KeptSnapshot| {
         let mut kept = plan.cut.snapshots.iter();
         old.has_period() && old.from_ms < point_ms && !kept.any(|kept| kept.commits == old.commits)
@@ -101,7 +100,7 @@ impl RetentionService {
                     .get(sha256)
                     .is_some_and(|content| is_kept(content.reason))
             {
-                let read = |head| volume.repo().get(head, ObjectKind::Blob).ok();
+                let read = |head| volume.repo.get(head, ObjectKind::Blob).ok();
                 let mut heads = content.heads.iter().filter_map(read);
                 loss.versions += 1;
                 loss.bytes += heads

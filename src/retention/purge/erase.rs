@@ -66,7 +66,7 @@ fn is_needed(
         | ContentKind::Purged => {}
     }
     for head in &content.heads {
-        if volume.remover().has_pointer_to(*head, doomed_blobs)? {
+        if volume.remover.has_pointer_to(*head, doomed_blobs)? {
             return Ok(true);
         }
     }
@@ -133,9 +133,9 @@ impl PurgeEraser {
     /// now. Returns whether there is such a purge.
     pub(crate) fn note_deleted_objects(&self, volume: &Volume) -> VolumeResult<bool> {
         let mut is_due = false;
-        for (note, order) in &volume.removals()?.purges {
+        for (note, order) in &volume.remover.removals()?.purges {
             is_due |= volume
-                .remover()
+                .remover
                 .expect_erasure(note.to, self.receipt(volume, note.to, order)?);
         }
         Ok(is_due)
@@ -144,10 +144,10 @@ impl PurgeEraser {
     /// Runs the deletions that are due.
     pub(crate) fn erase_purged_files(self: &Arc<Self>, volume: &Arc<Volume>) -> CommandResult<()> {
         self.note_deleted_objects(volume)?;
-        let due = volume.remover().large_files_to_erase()?;
+        let due = volume.remover.large_files_to_erase()?;
         let mut due: BTreeMap<Oid, Vec<Sha256>> = due.into_iter().collect();
-        let removals = volume.removals()?;
-        if volume.remover().has_applied_purges() {
+        let removals = volume.remover.removals()?;
+        if volume.remover.has_applied_purges() {
             let objects = self.find_small_objects(volume, &removals, ObjectSearch::KnownObjects);
             let objects = objects?;
             for object in objects.iter().filter(|object| object.is_deleted) {
@@ -155,8 +155,8 @@ impl PurgeEraser {
             }
         }
         // A deletion that has run before its prune lacks its list of files until then.
-        let progress = volume.remover().purge_progress()?;
-        for note in volume.remover().uncompacted_purges() {
+        let progress = volume.remover.purge_progress()?;
+        for note in volume.remover.uncompacted_purges() {
             if !progress.contains(&(note, PurgeProgress::Pending)) {
                 due.entry(note).or_default();
             }
@@ -177,15 +177,15 @@ impl PurgeEraser {
         self: &Arc<Self>,
         volume: &Arc<Volume>,
     ) -> CommandResult<bool> {
-        let removals = volume.removals()?;
-        let progress = volume.remover().purge_progress()?;
+        let removals = volume.remover.removals()?;
+        let progress = volume.remover.purge_progress()?;
         let mut has_purges = false;
         for (note, purge) in &removals.purges {
             let is_waiting = progress.contains(&(note.to, PurgeProgress::Pending));
             let began_ms = cellfs_base::clock::now_ms();
             let listed = Vec::from_iter(purge.large.iter().map(|(sha256, _)| Sha256(*sha256)));
             if !is_waiting
-                || !volume.large_files().has_chunks()
+                || !volume.large.has_chunks()
                 || removals.void.contains(&note.to)
                 || self.is_being_added(volume, note, &listed, began_ms)
             {
@@ -194,7 +194,7 @@ impl PurgeEraser {
 
             let survey = self.survey(volume)?;
             // The marks follow the survey, so they include all content that was written again before it.
-            let Some(doomed_blobs) = volume.remover().find_doomed_blobs()? else {
+            let Some(doomed_blobs) = volume.remover.find_doomed_blobs()? else {
                 break;
             };
             let mut files = Vec::new();
@@ -206,7 +206,7 @@ impl PurgeEraser {
             if let Some(order) = order_deletion(volume, survey, &files, &doomed_blobs, began_ms)? {
                 self.delete_chunks(volume, note.to, &order)?;
                 // Packs that cannot be rewritten yet have given up the room of their dead chunks.
-                volume.compact_chunk_packs()?;
+                volume.large.compact_chunk_packs()?;
                 has_purges = true;
             }
         }
@@ -226,14 +226,14 @@ impl PurgeEraser {
         files: &[Sha256],
         now_ms: u64,
     ) -> bool {
-        let uploads = volume.recent_uploads();
+        let uploads = volume.expiry.recent_uploads();
         files.iter().any(|sha256| {
             let entry = self.objects.catalog.entry(volume.name(), &sha256.0);
             let known_ms = entry
                 .ok()
                 .flatten()
                 .map_or(0, |entry| entry.time_ms)
-                .max(volume.commit_times().time_of(note.stamp).ms);
+                .max(volume.store.commit_times().time_of(note.stamp).ms);
             let is_open = |ms: &u64| *ms > known_ms && now_ms.abs_diff(*ms) < ADDITION_MS_MAX;
             uploads.get(sha256).is_some_and(is_open)
         })
@@ -246,9 +246,10 @@ impl PurgeEraser {
         note: Oid,
         order: &ExpiryOrder,
     ) -> VolumeResult<bool> {
-        volume.remover().set_uncompacted(note, true)?;
+        volume.remover.set_uncompacted(note, true)?;
         self.transfers.discard(volume.name(), order.heads.clone());
-        let deleted = volume.delete_expired(order, &self.placement.known_files(volume)?)?;
+        let known = self.placement.known_files(volume)?;
+        let deleted = volume.expiry.delete(order, &known)?;
         Ok(deleted.len() >= order.heads.len())
     }
 
@@ -271,7 +272,7 @@ impl PurgeEraser {
                 files.extend(self.inventory.with_version_index(volume, |index| {
                     let contents = index.contents().iter();
                     let lifetimes = contents.map(|(sha256, history)| (sha256, &history.files));
-                    volume.remover().cut_off_versions(lifetimes, scope)
+                    volume.remover.cut_off_versions(lifetimes, scope)
                 })?);
             }
             if let Some(order) = order_deletion(volume, survey, &files, &HashSet::new(), began_ms)?
@@ -281,20 +282,20 @@ impl PurgeEraser {
                 return Ok(());
             }
             // Deleted chunks stay readable in their packs until the packs are rewritten.
-            if volume.remover().uncompacted_purges().contains(&note.to) {
+            if volume.remover.uncompacted_purges().contains(&note.to) {
                 volume.chunks()?.compact(0)?;
-                volume.remover().set_uncompacted(note.to, false)?;
+                volume.remover.set_uncompacted(note.to, false)?;
             }
             // An interrupted download may hold a part of a purged chunk.
             self.transfers.discard_early_files(volume.name());
-            if volume.large_files().has_chunks() {
+            if volume.large.has_chunks() {
                 volume.chunks()?.partial.clear()?;
             }
             // The marks come last, so that a crash repeats the deletion.
             if receipt != note.to {
-                volume.remover().mark_erased(receipt)?;
+                volume.remover.mark_erased(receipt)?;
             }
-            volume.remover().mark_erased(note.to)
+            volume.remover.mark_erased(note.to)
         };
         erase().map_err(CommandError::failed)
     }

@@ -29,7 +29,7 @@ pub(super) fn list_staying(removals: &HistoryRemovals) -> impl Iterator<Item = N
 
 /// Returns a warning for `cellfs status` if files hold a purge of the volume that is called `name`.
 pub fn describe_held_purges(volume: &Volume, name: &VolumeName) -> Option<String> {
-    let removals = volume.removals().ok()?;
+    let removals = volume.remover.removals().ok()?;
     let mut paths = BTreeSet::new();
     for (note, _) in &removals.purges {
         let accepted = removals.accepted_versions(note.to);

@@ -121,7 +121,7 @@ fn has_void_content(volume: &Volume, removals: &HistoryRemovals, purge: Oid) -> 
     }
     let orders = removals.purges.iter().filter(|(note, _)| note.to == purge);
     let mut blobs = orders.flat_map(|(_, order)| &order.blobs);
-    blobs.any(|blob| volume.repo().has(blob).unwrap_or(true))
+    blobs.any(|blob| volume.repo.has(blob).unwrap_or(true))
 }
 
 impl PurgeTracker {
@@ -220,8 +220,8 @@ impl PurgeTracker {
         if self.eraser.note_deleted_objects(volume)? {
             self.pruner.note_removals();
         }
-        let mut all = volume.remover().purge_progress()?;
-        let removals = volume.removals()?;
+        let mut all = volume.remover.purge_progress()?;
+        let removals = volume.remover.removals()?;
         let in_uploads = self.uploads.drop_purged(volume);
         // Only the user may delete changes that were set aside.
         for (note, order) in &removals.purges {
@@ -260,7 +260,7 @@ impl PurgeTracker {
         volume: &Arc<Volume>,
     ) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
         let notes = self.progress_on_disk(volume)?;
-        let removals = volume.removals()?;
+        let removals = volume.remover.removals()?;
         let objects = self
             .eraser
             .find_small_objects(volume, &removals, ObjectSearch::Complete)?;
@@ -269,7 +269,7 @@ impl PurgeTracker {
         }
 
         // Read after the search, which misses an object as soon as its deletion has begun.
-        let uncompacted = volume.remover().uncompacted_purges();
+        let uncompacted = volume.remover.uncompacted_purges();
         let has_unsearched_files = !volume.list_unsearched_dirs().is_empty()
             || self.backups.has_former_copy(volume.name());
         let of_part = |part: Oid| {
@@ -311,7 +311,7 @@ impl PurgeTracker {
         volume: &Arc<Volume>,
         path: &VolumePath,
     ) -> CommandResult<Vec<Oid>> {
-        let removals = volume.removals()?;
+        let removals = volume.remover.removals()?;
         let objects = self
             .eraser
             .find_small_objects(volume, &removals, ObjectSearch::Complete);
@@ -394,7 +394,7 @@ impl PurgeTracker {
         let awaited = awaited.to_vec();
         let describe = move |this: &Arc<Self>| {
             let name = volume.name();
-            let removals = volume.removals()?;
+            let removals = volume.remover.removals()?;
             let objects =
                 this.eraser
                     .find_small_objects(&volume, &removals, ObjectSearch::Complete);
@@ -443,7 +443,7 @@ impl PurgeTracker {
                         least == PurgeProgress::Pruned && this.backups.period_of(member).is_some();
                     Some(judge_progress(least, is_behind, is_held || has_backups))
                 };
-                let time = volume.repo().commit_times().time_of(note.stamp).ms / 1000;
+                let time = volume.repo.commit_times().time_of(note.stamp).ms / 1000;
                 let nodes = members.iter().map(|member| PurgeNodeState {
                     node: member.node.to_string(),
                     name: member.name.clone(),
@@ -556,7 +556,7 @@ impl PurgeTracker {
 
 /// Waits until the volume has applied its purges. The error says why the volume cannot serve clients yet.
 pub async fn wait_until_purged(volume: &Volume, timeout: Duration) -> Result<(), String> {
-    let applied = tokio::time::timeout(timeout, volume.remover().await_applied_purges());
+    let applied = tokio::time::timeout(timeout, volume.remover.await_applied_purges());
     applied.await.map_err(|_| {
         let name = volume.name();
         let failure = volume.warnings().line("prune");

@@ -49,13 +49,13 @@ impl PurgeEraser {
         };
         // A deletion can take the manifest too.
         if !volume
-            .large_files()
+            .large
             .missing_chunks(&head, 1)
             .is_ok_and(|missing| missing.is_empty())
         {
             return Ok(None);
         }
-        let id = known.map_or_else(|| volume.hash_as_blob(&head), Ok)?;
+        let id = known.map_or_else(|| volume.large.hash_as_blob(&head), Ok)?;
         lock(ids).insert(entry.sha256, id);
         Ok(Some(id))
     }

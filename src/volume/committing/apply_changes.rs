@@ -67,19 +67,19 @@ impl Volume {
         }
         self.lock().end_waits_for_client(VolumePath::ROOT);
         let done = self
-            .ordered()
-            .commit_with(self.ordered().leases_around(path), move |w| {
+            .ordered
+            .commit_with(self.ordered.leases_around(path), move |w| {
                 w.commit_closed()?;
                 w.commit_changes(None, make)
             });
         // The caller is likely to read the mount next, and must see the changes.
-        self.wait_for_invalidations();
+        self.mounts.wait_until_applied();
         done
     }
 
     /// Waits until every file closed so far is committed.
     pub fn commit_now(&self) -> VolumeResult<()> {
-        self.run_on_worker(|w| w.commit_closed())?
+        self.work.run(|w| w.commit_closed())?
     }
 
     /// Writes objects held only in the journal to a pack, so git commands run in the repository
@@ -88,7 +88,7 @@ impl Volume {
     /// # Errors
     /// Fails on an object store error.
     pub fn flush_held(&self) -> VolumeResult<()> {
-        self.run_on_worker(|w| w.flush_held())?
+        self.work.run(|w| w.flush_held())?
     }
 
     /// Repacks the repository into a single, well compressed pack. Returns the sizes before and
@@ -98,7 +98,7 @@ impl Volume {
     /// Fails on an object store or git error. No data is lost.
     pub fn gc(&self) -> VolumeResult<GcSizes> {
         self.flush_held()?;
-        Ok(gc::gc(self.repo())?)
+        Ok(gc::gc(&self.repo)?)
     }
 
     /// Disables background commits. Explicitly requested commits still run.
@@ -114,18 +114,11 @@ impl Volume {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> VolumeResult<T> {
-        self.run_on_worker(|w| {
+        self.work.run(|w| {
             w.await_repack();
             w.prehash.wait();
             work()
         })
-    }
-
-    pub(crate) fn run_on_worker<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&mut VolumeWorker<'_>) -> T + Send + 'static,
-    ) -> VolumeResult<T> {
-        self.work.run(work)
     }
 }
 

@@ -108,7 +108,7 @@ pub fn describe_busy_files(volume: &Volume) -> Vec<(String, Duration)> {
         let sentence = format!(
             "volume {}: the change of {} is not committed: {}",
             volume.name(),
-            VolumePath::from_names(&table.path_of(inode.ino)),
+            VolumePath::from_names(&table.inodes.path_of(inode.ino)),
             StayReason::ChangingTooFast.describe()
         );
         Some((sentence, failure.since.elapsed()))
@@ -176,7 +176,7 @@ impl<'a> BatchCaptures<'a> {
     /// Ends the captures once the batch of `plan` is taken.
     pub(super) fn finish(mut self, table: &mut InodeTable, plan: &CommitPlan) {
         for taken in &plan.contents {
-            if let Some(file) = table.overlay_of(taken.ino) {
+            if let Some(file) = table.inodes.overlay_of(taken.ino) {
                 file.set_failed_capture(None);
             }
             if self.tried.remove(&taken.ino).is_some() {
@@ -186,7 +186,7 @@ impl<'a> BatchCaptures<'a> {
     }
 
     fn list_uncaptured(&mut self, table: &InodeTable, plan: &CommitPlan) -> Vec<UncapturedFile> {
-        let large = self.volume.large_files();
+        let large = &self.volume.large;
         let mut lacking = Vec::new();
         for taken in &plan.contents {
             let Some(inode) = table.inodes.get(&taken.ino) else {
@@ -248,7 +248,7 @@ impl<'a> BatchCaptures<'a> {
             if self.tried.insert(each.inode, each.file.clone()).is_none() {
                 table.pause_database_with(each.inode);
                 let members = table.database_files_with(each.inode).into_iter();
-                let overlays = members.filter_map(|member| table.overlay_of(member));
+                let overlays = members.filter_map(|member| table.inodes.overlay_of(member));
                 self.pauses
                     .extend(overlays.map(|file| file.pauses.begin(BRIEF_PAUSE)));
             }

@@ -14,6 +14,7 @@ use super::demand::{CommitDemand, DemandScope};
 use super::plan::CommitPurpose;
 use crate::error::VolumeError;
 use crate::history::threshold::ThresholdResolver;
+use crate::inodes::inode::InodeNumber;
 use crate::inodes::waiting::LONG_WAIT_MAX;
 use crate::{Volume, VolumeResult};
 
@@ -65,7 +66,7 @@ impl Volume {
         loop {
             let now = Instant::now();
             wanted.retain(|ino| {
-                let stays = table.is_running_save(*ino, now) && table.path_of(*ino) != named;
+                let stays = table.is_running_save(*ino, now) && table.inodes.path_of(*ino) != named;
                 if !stays {
                     table.waiting.end(*ino);
                 }
@@ -80,7 +81,7 @@ impl Volume {
         }
         let staying = wanted
             .first()
-            .map(|ino| VolumePath::from_names(&table.path_of(*ino)));
+            .map(|ino| VolumePath::from_names(&table.inodes.path_of(*ino)));
         drop(table);
 
         self.commit_path(path)?;
@@ -118,8 +119,8 @@ impl Volume {
         let scope = DemandScope::Paths(vec![path.clone()]);
         super::damaged_edits::prepare_flush(self, &scope);
         self.commit(CommitPurpose::Sync, scope)?;
-        self.run_on_worker(|worker| worker.flush_unless_waiting())??;
-        if self.ordered().leases_around(path).is_empty() {
+        self.work.run(|worker| worker.flush_unless_waiting())??;
+        if self.ordered.leases_around(path).is_empty() {
             Ok(())
         } else {
             self.leases.await_voters(withdrawals)
@@ -165,7 +166,7 @@ impl Volume {
         mode: super::mode::CommitMode,
         make: impl ChangeMaker<T, E> + Send + 'static,
     ) -> VolumeResult<Result<(T, View), E>> {
-        let done = self.run_on_worker(move |w| {
+        let done = self.work.run(move |w| {
             w.commit_due()?;
             w.in_mode(mode, |w| {
                 let made = w.commit_changes(Some(author), make)?;
@@ -173,7 +174,13 @@ impl Volume {
             })
         })??;
         self.journal.sync(self.journal.last())?;
-        self.wait_for_invalidations();
+        self.mounts.wait_until_applied();
         Ok(done)
+    }
+
+    /// Commits the writes that an `fsync` of the inode has covered.
+    pub(crate) fn commit_synced(&self, ino: InodeNumber) -> VolumeResult<()> {
+        self.lock().end_waits_for_fsync(ino);
+        self.commit(CommitPurpose::Fsync, DemandScope::Inodes(vec![ino]))
     }
 }

@@ -10,11 +10,13 @@ use cellfs_base::id::Oid;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::manifest;
 
+use crate::VolumeResult;
 use crate::inodes::inode::InodeNumber;
 use crate::inodes::inode_table::InodeTable;
 use crate::inodes::overlay_file::OverlayFile;
+use crate::large::contents::FileContents;
 use crate::large::hashing::PassLimits;
-use crate::{Volume, VolumeResult, large};
+use crate::large::{self, LargeFiles};
 
 /// Files above this size are compared only after a pause, because the next edit often follows.
 const DELAYED_ABOVE_BYTES: u64 = 32 << 20;
@@ -38,7 +40,7 @@ fn committed_content(table: &InodeTable, ino: InodeNumber) -> Option<(FileKind, 
 }
 
 fn hash_content(
-    volume: &Volume,
+    files: &LargeFiles,
     file: &OverlayFile,
     kind: FileKind,
     goes_on: &dyn Fn() -> bool,
@@ -46,19 +48,19 @@ fn hash_content(
     match kind {
         FileKind::Large => {
             let limits = PassLimits::in_background(goes_on);
-            Ok(manifest::head_id(&volume.large.hash_overlay(file, limits)?))
+            Ok(manifest::head_id(&files.hash_overlay(file, limits)?))
         }
         _ => large::content_id(kind, &*file.file()?),
     }
 }
 
-impl Volume {
+impl FileContents {
     /// Lists the files whose comparison is due.
     pub(super) fn due_comparisons(&self, urgency: ComparisonUrgency) -> Vec<InodeNumber> {
         let is_urgent = urgency == ComparisonUrgency::Now;
-        let table = self.lock();
+        let table = self.handles.table.lock();
         let is_due = |ino: &InodeNumber| {
-            let Some(file) = table.overlay_of(*ino) else {
+            let Some(file) = table.inodes.overlay_of(*ino) else {
                 return false;
             };
             let delay = || DELAY * u32::from(file.len() > DELAYED_ABOVE_BYTES);
@@ -71,12 +73,12 @@ impl Volume {
     }
 
     /// Compares files with their commits. A difference is reported as a write at the next check.
-    pub(super) fn compare_with_commits(&self, inos: &[InodeNumber], goes_on: &dyn Fn() -> bool) {
+    pub(super) fn compare(&self, inos: &[InodeNumber], goes_on: &dyn Fn() -> bool) {
         let start = Instant::now();
         let mut compared = Vec::new();
         for &ino in inos.iter().take_while(|_| goes_on()) {
-            let table = self.lock();
-            let file = table.overlay_of(ino).cloned();
+            let table = self.handles.table.lock();
+            let file = table.inodes.overlay_of(ino).cloned();
             let content = committed_content(&table, ino);
             // The reference to the overlay file keeps the inode bound until the result is in.
             let (Some(file), Some((kind, blob))) = (file, content) else {
@@ -86,7 +88,7 @@ impl Volume {
             let writes = file.write_count();
             drop(table);
             let is_wanted = || goes_on() && file.write_count() == writes;
-            let found = hash_content(self, &file, kind, &is_wanted);
+            let found = hash_content(&self.large, &file, kind, &is_wanted);
             // A detected write leads to a commit of its own. An unreadable file counts as changed,
             // so that the commit reports the error.
             if is_wanted() && found.ok() != Some(blob) {

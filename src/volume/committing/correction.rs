@@ -147,7 +147,7 @@ fn find_last_merge(volume: &Volume, last_admitted: Option<Oid>) -> Option<Uncorr
     if others.is_empty() || others.len() == view.heads.len() {
         return None;
     }
-    match volume.view_of(&others) {
+    match volume.store.view_of(&others) {
         Ok(base) => Some(UncorrectedMerge::of_heads(base, view.heads.clone(), view)),
         Err(error) => {
             tracing::warn!(%error, "cannot check the last merge of the previous run");

@@ -84,14 +84,14 @@ impl InodeTable {
 
     fn sidecars_at(&self, dir: InodeNumber, database: &EntryName) -> Vec<InodeNumber> {
         sidecar_names(database)
-            .filter_map(|name| self.bound_inode(dir, &name))
+            .filter_map(|name| self.inodes.bound_inode(dir, &name))
             .collect()
     }
 
     /// Returns whether the name of a database, and with it the sidecars, have gone to another version.
     fn is_superseded(&self, ino: InodeNumber, database: &OpenDatabase) -> bool {
         let is_replaced = |inode: &VolumeInode| inode.place.is_none() && !inode.removed;
-        let named = self.bound_inode(database.dir, &database.name);
+        let named = self.inodes.bound_inode(database.dir, &database.name);
         named.is_some_and(|named| named != ino) || self.inodes.get(&ino).is_none_or(is_replaced)
     }
 
@@ -133,7 +133,7 @@ impl InodeTable {
             return None;
         }
         let is_in_use = |name: &EntryName| {
-            let ino = self.bound_inode(dir, name);
+            let ino = self.inodes.bound_inode(dir, name);
             ino.is_some_and(|ino| {
                 self.databases
                     .open
@@ -256,7 +256,9 @@ impl InodeTable {
             // Once one file is due, the commit reads all of them as they are at that moment.
             let is_due = self.has_changed_sidecar(database)
                 || database.paused_at.is_some()
-                || inodes.iter().any(|inode| self.is_due(inode, now));
+                || inodes
+                    .iter()
+                    .any(|inode| self.uncommitted.is_due(inode, now));
             for content in &mut facts.contents {
                 if members.contains(&content.ino) {
                     content.can_lag = false;
@@ -417,7 +419,7 @@ pub fn list_behind(volume: &Volume) -> Vec<VolumePath> {
             && !table.uncommitted.is_committing(*ino)
             && table.stale.contains(&(database.dir, database.name.clone()))
         {
-            let path = VolumePath::from_names(&table.path_of(*ino));
+            let path = VolumePath::from_names(&table.inodes.path_of(*ino));
             let mut shown = inode.shown.clone();
             shown.versions.extend(&inode.previous_versions);
             waiting.push((path, shown));
@@ -451,7 +453,7 @@ pub fn list_contested(volume: &Volume) -> Vec<VolumePath> {
 
     let src = volume.source(&view);
     let state = &view.state;
-    let directories = volume.ordered().directories();
+    let directories = volume.ordered.directories();
     let find_contested = |id: FileId| {
         let place = state.name_entry(src, id).ok()??;
         let dirs = visible::unified_dir_ids(src, state, place.parent).ok()?;

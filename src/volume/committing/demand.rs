@@ -138,7 +138,7 @@ impl CommitDemand {
     /// Commits until the demand is met. The worker serves other requests between the rounds.
     pub(super) fn meet(self, volume: &Volume) -> VolumeResult<()> {
         self.pursue(volume, |mut demand| {
-            volume.run_on_worker(move |worker| {
+            volume.work.run(move |worker| {
                 let progress = worker.commit_round(&mut demand)?;
                 Ok((demand, progress))
             })?
@@ -214,7 +214,7 @@ impl InodeTable {
     pub(crate) fn describe_file(&self, id: FileId) -> String {
         let writer = self.uncommitted.last_writer(id);
         let inodes = writer.into_iter().chain(self.by_id.get(&id).copied());
-        let mut paths = inodes.map(|ino| self.path_of(ino));
+        let mut paths = inodes.map(|ino| self.inodes.path_of(ino));
         if let Some(names) = paths.find(|names| !names.is_empty()) {
             return VolumePath::from_names(&names).to_string();
         }

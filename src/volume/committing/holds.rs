@@ -362,14 +362,14 @@ impl VolumeWorker<'_> {
     pub(crate) fn hold_back(&self, target: &View, cause: HoldCause<'_>) -> ShownView {
         unsettled::prepare_view(self.volume, target);
         let before = self.volume.lock().shown_view();
-        plan_shown_view(self.volume.holds(), &before, target, cause)
+        plan_shown_view(&self.volume.holds, &before, target, cause)
     }
 
     /// Follows each change of the view. Call without the lock.
     pub(crate) fn note_holds(&self) {
         let volume = self.volume;
-        let holds = volume.holds().current();
-        stored::save_groups(volume.holds(), &holds);
+        let holds = volume.holds.current();
+        stored::save_groups(&volume.holds, &holds);
         if !holds.is_empty()
             && let Some(request_review) = volume.holds.request_review.get()
         {
@@ -379,7 +379,7 @@ impl VolumeWorker<'_> {
 
     /// Writes the holds for the next process.
     pub(super) fn save_holds(&self) {
-        stored::save(self.volume.holds());
+        stored::save(&self.volume.holds);
     }
 
     /// Ends the holds in directories that have become ordered.
@@ -399,7 +399,7 @@ impl VolumeWorker<'_> {
         for update in updates {
             update.apply(Arc::make_mut(&mut current.holds.fallbacks));
         }
-        let next = plan_shown_view(volume.holds(), &current, current.unheld(), cause);
+        let next = plan_shown_view(&volume.holds, &current, current.unheld(), cause);
 
         let table = volume.lock();
         let has_news = table.view.state != next.view.state;

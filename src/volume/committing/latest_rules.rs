@@ -19,7 +19,7 @@ use crate::{Volume, VolumeResult};
 pub fn adopt_latest_rules(volume: &Volume) {
     volume.adopts_latest_rules.store(true, Ordering::Release);
     if has_earlier_rules(volume)
-        && let Err(error) = volume.run_on_worker(|worker| worker.commit_due()).flatten()
+        && let Err(error) = volume.work.run(|worker| worker.commit_due()).flatten()
     {
         tracing::warn!(volume = %volume.name(), %error, "cannot commit the latest merge rules; will retry");
     }

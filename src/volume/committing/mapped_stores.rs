@@ -88,7 +88,8 @@ pub fn note_lost_stores(volume: &Volume, ino: InodeNumber) {
     }
     drop(lost);
     // Readers must not see bytes that no version has.
-    volume.invalidate_mounts(None, vec![CacheInvalidation::Content { ino }]);
+    let stale = [CacheInvalidation::Content { ino }];
+    volume.mounts.invalidate(None, &stale);
 }
 
 /// Reports the files at or below `path` that have lost stores. Only `sync` calls this, after its commits, because another

@@ -43,7 +43,7 @@ pub(super) fn find_groups_in_use(
     let is_written = |dir, name: &EntryName| {
         let table = volume.lock();
         let dir = table.by_id.get(&dir);
-        let file = dir.and_then(|dir| table.bound_inode(*dir, name));
+        let file = dir.and_then(|dir| table.inodes.bound_inode(*dir, name));
         file.is_some_and(|ino| table.has_writer(ino))
     };
     let src = volume.store.source_of(stage);

@@ -97,7 +97,7 @@ impl InodeTable {
         let is_covered = |ino: &InodeNumber| {
             let inode = self.inodes.get(ino);
             let binding = inode.and_then(|inode| inode.passthrough.as_ref()?.binding.clone());
-            self.overlay_of(*ino).is_some_and(|file| {
+            self.inodes.overlay_of(*ino).is_some_and(|file| {
                 file.failed_capture().is_some() || file.refused_room().is_some()
             }) && !self.uncommitted.is_touched(*ino)
                 && binding.is_some()
@@ -277,7 +277,7 @@ impl Volume {
     /// # Errors
     /// Fails if the directory cannot be read.
     fn list_aside(&self) -> io::Result<Vec<PathBuf>> {
-        let all = if_present(std::fs::read_dir(aside_dir(&self.overlay_dir())))?;
+        let all = if_present(std::fs::read_dir(aside_dir(&self.contents.overlay_dir)))?;
         let mut files = Vec::new();
         for e in all.into_iter().flatten() {
             let e = e?;
@@ -297,7 +297,7 @@ impl Volume {
         let left = all.iter().filter(|p| !watched.iter().any(|(w, _)| w == *p));
         match left.count() {
             0 => None,
-            n => Some((aside_dir(&self.overlay_dir()), n)),
+            n => Some((aside_dir(&self.contents.overlay_dir), n)),
         }
     }
 
@@ -307,12 +307,13 @@ impl Volume {
         let has_files = |dir: &PathBuf| {
             std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
         };
-        let dirs = [aside_dir(&self.overlay_dir()), self.journal.damaged_dir()];
+        let aside = aside_dir(&self.contents.overlay_dir);
+        let dirs = [aside, self.journal.damaged_dir()];
         dirs.into_iter().filter(has_files).collect()
     }
 
     fn orphans(&self) -> MutexGuard<'_, Vec<(PathBuf, File)>> {
-        cellfs_base::sync::lock(&self.blobs.orphans)
+        cellfs_base::sync::lock(&self.contents.orphans)
     }
 
     /// Deletes the files of [`Self::watch_orphans`] that have no writers left and whose content
@@ -356,7 +357,7 @@ impl Volume {
             }
         }
         drop(table);
-        self.invalidate_mounts(None, stale);
+        self.mounts.invalidate(None, &stale);
     }
 
     /// Undoes `bind_passthrough` once the file has no writers and is fully committed.
@@ -367,7 +368,7 @@ impl Volume {
         stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<()> {
         let busy = table.uncommitted.is_committing(ino);
-        let (Some(i), Some(s)) = (table.inodes.get(&ino), table.overlay_of(ino)) else {
+        let (Some(i), Some(s)) = (table.inodes.get(&ino), table.inodes.overlay_of(ino)) else {
             table.uncommitted.end_passthrough(ino);
             return Ok(());
         };
@@ -397,7 +398,7 @@ impl Volume {
         table.uncommitted.end_passthrough(ino);
         stale.push(CacheInvalidation::Content { ino });
         drop(s);
-        self.release_overlay_if_clean(table, ino);
+        self.contents.release_if_clean(table, ino);
         table.drop_if_idle(ino);
         Ok(())
     }
@@ -409,7 +410,7 @@ impl Volume {
         {
             i.passthrough = None;
         }
-        self.release_overlay_if_clean(table, ino);
+        self.contents.release_if_clean(table, ino);
     }
 
     /// Switches an inode to passthrough on overlay file `s`.

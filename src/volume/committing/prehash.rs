@@ -130,14 +130,16 @@ impl PrehashThread {
                         volume.prehash_file(&s, generation, &should_continue);
                     }
                     PrehashTask::Compare(inos) => {
-                        volume.compare_with_commits(&inos, &should_continue);
+                        volume.contents.compare(&inos, &should_continue);
                     }
                     PrehashTask::Follow(task) => follow_writer(&volume, task, &should_continue),
-                    PrehashTask::Container(ino) => volume.convert_or_warn(ino, &should_continue),
-                    PrehashTask::Packs => volume.large_files().reclaim_or_warn(),
+                    PrehashTask::Container(ino) => {
+                        volume.contents.convert_or_warn(ino, &should_continue)
+                    }
+                    PrehashTask::Packs => volume.large.reclaim_or_warn(),
                 }
                 is_done.store(true, Ordering::Release);
-                volume.wake();
+                volume.work.wake();
             });
         match spawned {
             Ok(t) => self.thread = Some(t),
@@ -226,7 +228,7 @@ impl Volume {
         if let Some(task) = self.begin_next_prehash() {
             return Some(task);
         }
-        let due = self.due_comparisons(ComparisonUrgency::Background);
+        let due = self.contents.due_comparisons(ComparisonUrgency::Background);
         if !due.is_empty() {
             return Some(PrehashTask::Compare(due));
         }
@@ -269,7 +271,8 @@ impl Volume {
         let now = Instant::now();
         let due: Vec<InodeNumber> = {
             let waits = table.dirty_inodes();
-            let due = waits.filter(|i| table.is_due(i, now) && self.needs_prehash(i).is_some());
+            let due = waits
+                .filter(|i| table.uncommitted.is_due(i, now) && self.needs_prehash(i).is_some());
             let due =
                 due.filter(|i| !damaged_edits::awaits_retry(i) && !capture::is_resting(i, now));
             // The commit reads all of such a file, and only it can pause the transactions.
@@ -330,7 +333,7 @@ impl Volume {
     ) -> VolumeResult<Option<CapturedState>> {
         let in_place = |hashed| Some(CapturedState::Chunks(Arc::new(hashed), Arc::default()));
         let sync = || {
-            if let Err(e) = self.sync_overlay(s) {
+            if let Err(e) = self.contents.sync_overlay(s) {
                 tracing::error!(error = %e, "cannot sync a large file");
             }
         };

@@ -207,7 +207,7 @@ impl Volume {
         if changes.is_empty() {
             return Ok(false);
         }
-        let mut leases = LeaseResolver::new(at, &self.ordered().directories())?;
+        let mut leases = LeaseResolver::new(at, &self.ordered.directories())?;
         for change in changes {
             let parent = match (change, change.id()) {
                 (RecordChange::Create { parent, .. }, _) => Some(*parent),

@@ -160,7 +160,7 @@ pub(super) fn may_use_reserve(table: &InodeTable, plan: &CommitPlan) -> bool {
 
 /// Returns whether a file is frozen for a commit that has no room to copy it.
 pub(crate) fn must_become_container(volume: &Volume, table: &InodeTable, ino: InodeNumber) -> bool {
-    let frozen = table.overlay_of(ino).filter(|file| file.is_frozen());
+    let frozen = table.inodes.overlay_of(ino).filter(|file| file.is_frozen());
     frozen.is_some_and(|file| {
         file.refused_room().is_some()
             || table.uncommitted.is_committing_content(ino) && !volume.large.fits_twice(file)
@@ -200,7 +200,7 @@ pub fn claim_disk_room(volume: &Volume, purpose: RoomUse, bytes: u64) -> VolumeR
         return Ok(());
     }
 
-    volume.run_on_worker(|worker| worker.free_room())?;
+    volume.work.run(|worker| worker.free_room())?;
     if claim() {
         return Ok(());
     }
@@ -271,12 +271,13 @@ fn release_spare_copies(volume: &Volume) {
     let inodes = table.inodes.values();
     let in_overlay = inodes.filter(|inode| inode.data.is_in_overlay());
     for ino in Vec::from_iter(in_overlay.map(|inode| inode.ino)) {
-        volume.release_overlay_if_clean(&mut table, ino);
+        volume.contents.release_if_clean(&mut table, ino);
     }
     drop(table);
 
-    volume.sweep_overlays();
-    if let Err(error) = volume.drop_cached_blobs(&HashSet::from_iter(volume.list_cache_files())) {
+    volume.contents.sweep_overlays();
+    let cached = HashSet::from_iter(volume.blobs.list_cache_files());
+    if let Err(error) = volume.blobs.drop_cached_blobs(&cached) {
         tracing::warn!(%error, "cannot empty the cache of blobs");
     }
 }
@@ -286,9 +287,9 @@ impl VolumeWorker<'_> {
     pub(super) fn free_committed_parts(&mut self) {
         let volume = self.volume;
         for (_, ino) in self.committed_overlays.drain(..) {
-            volume.release_overlay_if_clean(&mut volume.lock(), ino);
+            volume.contents.release_if_clean(&mut volume.lock(), ino);
         }
-        volume.sweep_overlays();
+        volume.contents.sweep_overlays();
     }
 
     /// Frees the room of the parts that are committed, and on a full disk also the room that the node holds back.

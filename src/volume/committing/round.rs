@@ -73,8 +73,8 @@ impl VolumeWorker<'_> {
                 | CommitPurpose::Exit
         );
         if demand.is_new() && needs_unseen_writes {
-            let unverified = self.volume.due_comparisons(ComparisonUrgency::Now);
-            self.volume.compare_with_commits(&unverified, &|| true);
+            let unverified = self.volume.contents.due_comparisons(ComparisonUrgency::Now);
+            self.volume.contents.compare(&unverified, &|| true);
             self.passthrough_polled_at = Instant::now();
             self.volume.poll_passthrough_files();
         }
@@ -203,7 +203,7 @@ impl VolumeWorker<'_> {
                 self.retry_failed_batch()?;
             }
             if plan.lacks_room() {
-                volume.wake();
+                volume.work.wake();
             }
         }
         Ok(BranchOutcome {
@@ -255,13 +255,15 @@ impl VolumeWorker<'_> {
         };
         let held = table.shown_view();
         drop(table);
-        holds::restore_parents(volume.holds(), &held, &mut batch.changes);
+        holds::restore_parents(&volume.holds, &held, &mut batch.changes);
         let keep = |stage: &dyn ObjectStore, kind, threshold, data: &_, prehashed: Option<&_>| {
-            volume.store_content(stage, kind, threshold, data, prehashed)
+            volume
+                .contents
+                .store(stage, kind, threshold, data, prehashed)
         };
         let pin = |blobs: &_| {
             volume
-                .large_files()
+                .large
                 .flush_packed()
                 .and_then(|()| volume.rebind_to_committed(blobs))
         };
@@ -280,7 +282,7 @@ impl VolumeWorker<'_> {
             }
             commit::write_batch(&context, &base, &batch, &keep, &pin)
         };
-        let done = match volume.large_files().with_packed(write) {
+        let done = match volume.large.with_packed(write) {
             Ok(done) => done,
             Err(e) => {
                 self.failed = Some(batch);
@@ -302,7 +304,7 @@ impl VolumeWorker<'_> {
             if let WriteBase::Shown(s) = &w.base
                 && s.kind == FileKind::Large
             {
-                volume.large_files().note_superseded(w.ino, s.blob);
+                volume.large.note_superseded(w.ino, s.blob);
                 volume.large.write_counts.note_commit(w.id, &w.data);
             }
         }

@@ -124,7 +124,7 @@ impl InodeTable {
         let entries = self.entries_with_name(|changed| inodes.contains(&changed.dir));
         let mut files = self.files_of_entries(&entries);
         for ino in inodes {
-            files.extend(self.with_ancestors(*ino).map(VolumeInode::id));
+            files.extend(self.inodes.with_ancestors(*ino).map(VolumeInode::id));
         }
         files
     }

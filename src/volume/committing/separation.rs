@@ -213,7 +213,7 @@ impl Volume {
         let sides = found.sides.iter().map(|id| commit::decode(at.src.objs, id));
         let sides = sides.collect::<RecordResult<_>>()?;
         let mut plan = YieldPlan::new(at, evidence, sides, earlier_changes);
-        let mut leases = LeaseResolver::new(at, &self.ordered().directories())?;
+        let mut leases = LeaseResolver::new(at, &self.ordered.directories())?;
         for id in &found.contested {
             if let Some(record) = at.record(*id)?
                 && leases.leases_of(&record)?.iter().all(Option::is_none)
@@ -238,7 +238,7 @@ impl Volume {
         let mut plan = PairingPlan::new(at, evidence);
         let mut unified = UnifiedDirCache::default();
         let mut seen = BTreeSet::new();
-        let mut leases = LeaseResolver::new(at, &self.ordered().directories())?;
+        let mut leases = LeaseResolver::new(at, &self.ordered.directories())?;
         for (dir, name) in databases {
             let dirs = unified.ids(at.src, at.state, dir)?;
             if leases.lease_of_directory(dir)?.is_none()
@@ -297,7 +297,7 @@ impl Volume {
         }
 
         // The members that wrote the two files run the separation too.
-        if changes.is_empty() || self.require_commits().is_err() {
+        if changes.is_empty() || self.write_stops.require_commits().is_err() {
             return Ok(None);
         }
 
@@ -345,7 +345,7 @@ impl VolumeEvidence<'_> {
         let (old_kind, old_blob) = old;
         let (new_kind, new_blob) = new;
         if self.is_long(old_kind, old_blob)? && self.is_long(new_kind, new_blob)? {
-            let chunks = |head: Oid| self.volume.large_files().list_chunks(&head);
+            let chunks = |head: Oid| self.volume.large.list_chunks(&head);
             return Ok(similarity::is_chunked_edit(
                 &chunks(old_blob)?,
                 &chunks(new_blob)?,
@@ -358,15 +358,12 @@ impl VolumeEvidence<'_> {
 
     fn is_long(&self, kind: FileKind, blob: Oid) -> VolumeResult<bool> {
         Ok(kind == FileKind::Large
-            && self.volume.large_files().manifest_head(&blob)?.len > u64::from(COMPARED_BYTES_MAX))
+            && self.volume.large.manifest_head(&blob)?.len > u64::from(COMPARED_BYTES_MAX))
     }
 
     fn read_start(&self, kind: FileKind, blob: Oid) -> VolumeResult<Vec<u8>> {
         if kind == FileKind::Large {
-            return self
-                .volume
-                .large_files()
-                .read_large(&blob, 0, COMPARED_BYTES_MAX);
+            return self.volume.large.read_large(&blob, 0, COMPARED_BYTES_MAX);
         }
         let bytes = self.volume.repo.get(&blob, ObjectKind::Blob)?;
         Ok(copy_range(&bytes, 0, COMPARED_BYTES_MAX))

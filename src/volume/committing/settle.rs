@@ -27,7 +27,7 @@ fn is_settled(table: &InodeTable) -> bool {
     let now = Instant::now();
     !writes.has_running_commit()
         && writes.changes().is_empty()
-        && !table.dirty_inodes().any(|inode| table.is_due(inode, now))
+        && !table.dirty_inodes().any(|inode| writes.is_due(inode, now))
 }
 
 impl Volume {
@@ -114,10 +114,11 @@ impl Volume {
         let unseen: Vec<_> = written.into_iter().filter(is_unseen).collect();
         drop(table);
         if !unseen.is_empty() {
-            self.run_on_worker(move |worker| {
-                let mut unverified = worker.volume.due_comparisons(ComparisonUrgency::Now);
+            self.work.run(move |worker| {
+                let contents = &worker.volume.contents;
+                let mut unverified = contents.due_comparisons(ComparisonUrgency::Now);
                 unverified.retain(|ino| unseen.contains(ino));
-                worker.volume.compare_with_commits(&unverified, &|| true);
+                contents.compare(&unverified, &|| true);
                 worker.volume.poll_passthrough_files();
             })?;
         }

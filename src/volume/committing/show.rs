@@ -95,7 +95,7 @@ impl VolumeWorker<'_> {
             NextView::Recovered { before } => before,
         };
 
-        let late_commits = was_held.then(|| volume.holds().note_release(&mut table, &before));
+        let late_commits = was_held.then(|| volume.holds.note_release(&mut table, &before));
 
         let (from, origin) = match table.unreconciled_since.take() {
             Some(earlier) => (earlier, Some(ChangeOrigin::Elsewhere)),
@@ -117,10 +117,10 @@ impl VolumeWorker<'_> {
         if let Some(announcement) = change.announcement {
             self.announce(announcement);
         }
-        volume.invalidate_mounts(None, stale);
+        volume.mounts.invalidate(None, &stale);
         self.note_holds();
         if let Some(late_commits) = late_commits.flatten() {
-            volume.holds().save_late_commits(&late_commits);
+            volume.holds.save_late_commits(&late_commits);
         }
         let warning = reconciled.as_ref().err().map(|error| {
             format!("the folder does not show the latest changes yet, and the node keeps trying: {error}")

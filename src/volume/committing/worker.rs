@@ -100,7 +100,7 @@ pub(crate) fn run_supervised(
     last_admitted: Option<Oid>,
 ) {
     if catch_unwind(AssertUnwindSafe(|| run(volume, inbox, last_admitted))).is_err() {
-        volume.journal().poison("a bug has stopped the commits");
+        volume.journal.poison("a bug has stopped the commits");
     }
 }
 
@@ -151,9 +151,9 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>, last_admitted: Opt
             // An idle worker wakes every second, and has new entries only the first time.
             if w.is_flush_waiting() {
                 w.sync_admitted();
-            } else if w.flush_held_or_warn() && volume.journal().last() != trimmed_at_entry {
+            } else if w.flush_held_or_warn() && volume.journal.last() != trimmed_at_entry {
                 w.trim_journal_after_flush(is_idle);
-                trimmed_at_entry = if is_idle { volume.journal().last() } else { 0 };
+                trimmed_at_entry = if is_idle { volume.journal.last() } else { 0 };
             }
         }
         match work {
@@ -197,8 +197,10 @@ fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>, last_admitted: Opt
                         Err(_) => break,
                     }
                 }
-                let done = w.admit_and_announce(&all).and_then(|()| volume.removals());
-                volume.limits().note_foreign_change();
+                let done = w
+                    .admit_and_announce(&all)
+                    .and_then(|()| volume.remover.removals());
+                volume.limits.note_foreign_change();
                 volume.listener.admitted(volume.name());
                 if let Err(e) = &done {
                     tracing::warn!(volume = %volume.name(), error = %e, "cannot admit heads");
@@ -255,14 +257,14 @@ impl VolumeWorker<'_> {
         {
             queue.pop_front();
             if !queue.iter().any(|(_, later)| *later == ino) {
-                volume.release_overlay_if_clean(&mut volume.lock(), ino);
+                volume.contents.release_if_clean(&mut volume.lock(), ino);
             }
         }
         if self.passthrough_polled_at.elapsed() >= OPEN_FILES_EVERY {
             self.passthrough_polled_at = Instant::now();
             self.volume.poll_passthrough_files();
         }
-        self.volume.sweep_overlays();
+        self.volume.contents.sweep_overlays();
     }
 
     /// Converts committed overlay files to containers at shutdown, for fast reads in the next
@@ -271,9 +273,10 @@ impl VolumeWorker<'_> {
         self.volume.poll_passthrough_files();
         for (_, ino) in self.committed_overlays.drain(..) {
             self.volume
-                .release_overlay_if_clean(&mut self.volume.lock(), ino);
+                .contents
+                .release_if_clean(&mut self.volume.lock(), ino);
         }
-        self.volume.convert_all_candidates(CONTAIN_WITHIN);
+        self.volume.contents.convert_all_candidates(CONTAIN_WITHIN);
     }
 
     /// Pauses in proportion to the last commit's duration, to leave CPU time to writers. The pause
@@ -310,7 +313,7 @@ impl VolumeWorker<'_> {
                 if !matches!(work, WorkerRequest::Wake) {
                     if woken {
                         self.volume.work.is_woken.store(false, Ordering::Release);
-                        self.volume.wake();
+                        self.volume.work.wake();
                     }
                     return Some(work);
                 }
@@ -377,7 +380,7 @@ impl VolumeWorker<'_> {
         if self.admitted.take().is_none() {
             return;
         }
-        let journal = self.volume.journal();
+        let journal = &self.volume.journal;
         if let Err(e) = journal.sync(journal.last()) {
             tracing::warn!(volume = %self.volume.name(), error = %e, "cannot sync the journal; a power loss may drop admitted heads");
         }
@@ -395,7 +398,7 @@ impl VolumeWorker<'_> {
         if self.flush_failed_at.is_some() {
             return RETRY_AFTER;
         }
-        let is_flushed = shown && self.volume.repo().held_backlog().is_none();
+        let is_flushed = shown && self.volume.repo.held_backlog().is_none();
         if is_flushed || self.admitted.is_none() && self.is_flush_waiting() {
             let table = self.volume.lock();
             let writes = &table.uncommitted;
@@ -417,9 +420,9 @@ impl VolumeWorker<'_> {
 
     /// Returns whether the journal keeps its objects until further edits of a wide directory have come.
     fn is_flush_waiting(&self) -> bool {
-        let last = self.volume.journal().last();
+        let last = self.volume.journal.last();
         let waits = |backlog| flush_schedule::waits_for_edits(&backlog, last, Instant::now());
-        self.volume.repo().held_backlog().is_some_and(waits)
+        self.volume.repo.held_backlog().is_some_and(waits)
     }
 
     /// Makes all commits and admitted heads durable, and flushes unless that would only cost writes.
@@ -432,7 +435,7 @@ impl VolumeWorker<'_> {
     }
 
     fn is_flush_due(&self) -> bool {
-        let waiting = self.volume.repo().held_backlog();
+        let waiting = self.volume.repo.held_backlog();
         let is_overdue = |backlog| flush_schedule::is_overdue(&backlog, Instant::now());
         waiting.is_some_and(is_overdue) && !self.is_flush_waiting()
             || self.admitted.is_some_and(|t| t.elapsed() > FLUSH_AFTER)
@@ -441,7 +444,7 @@ impl VolumeWorker<'_> {
     /// Starts a background repack if there are too many packs, or too many versions without deltas.
     pub(super) fn repack_if_needed(&mut self) {
         self.uncounted += 1;
-        let has_rewrites = has_many_rewrites(self.volume.repo());
+        let has_rewrites = has_many_rewrites(&self.volume.repo);
         let packs_max = Thresholds::current().git_packs;
         if self.uncounted < packs_max / PACK_COUNTS_PER_REPACK && !has_rewrites
             || self.repacking.as_ref().is_some_and(|t| !t.is_finished())
@@ -450,7 +453,7 @@ impl VolumeWorker<'_> {
         }
         self.uncounted = 0;
         let is_many = |count| count > packs_max;
-        if !has_rewrites && !count_packs(self.volume.repo().path()).is_ok_and(is_many) {
+        if !has_rewrites && !count_packs(self.volume.repo.path()).is_ok_and(is_many) {
             return;
         }
         self.start_repack();
@@ -465,7 +468,7 @@ impl VolumeWorker<'_> {
         {
             return;
         }
-        let repo = self.volume.repo().clone();
+        let repo = self.volume.repo.clone();
         let work = move || {
             if let Err(e) = repack(&repo) {
                 tracing::warn!(error = %e, "repack failed");
@@ -500,7 +503,7 @@ impl CommitWriter for VolumeWorker<'_> {
     }
 
     fn may_commit(&self) -> bool {
-        self.volume.require_commits().is_ok()
+        self.volume.write_stops.require_commits().is_ok()
     }
 
     fn has_uncommitted_writes(&self) -> bool {
@@ -508,8 +511,8 @@ impl CommitWriter for VolumeWorker<'_> {
     }
 
     fn resolve_lfs_pointer(&self, stage: &MemoryStore, blob: &Oid) -> VolumeResult<Option<Oid>> {
-        if self.volume.large_files().has_chunks() {
-            self.volume.large_files().resolve_lfs_pointer(stage, blob)
+        if self.volume.large.has_chunks() {
+            self.volume.large.resolve_lfs_pointer(stage, blob)
         } else {
             Ok(None)
         }
@@ -530,9 +533,9 @@ impl CommitWriter for VolumeWorker<'_> {
             base.heads.iter().all(|head| head.stamp < new.stamp),
             "a commit is later than its parents"
         );
-        self.volume.require_commits()?;
+        self.volume.write_stops.require_commits()?;
         self.check_order(base, stage, &new)?;
-        let limits = self.volume.limits();
+        let limits = &self.volume.limits;
         let is_checked = self.mode != CommitMode::Unchecked;
         let _room = is_checked
             .then(|| limits.check_commit(base, stage, &new))
@@ -553,10 +556,10 @@ impl CommitWriter for VolumeWorker<'_> {
 
     fn flush_held(&mut self) -> VolumeResult<()> {
         self.sync_admitted();
-        match self.volume.repo().flush_held().map_err(VolumeError::from) {
+        match self.volume.repo.flush_held().map_err(VolumeError::from) {
             // A commit can fit into the journal's last block while its pack needs the reserve.
             Err(error) if error.is_full() && self.make_room_for_part() => {
-                self.volume.repo().flush_held()?;
+                self.volume.repo.flush_held()?;
             }
             flushed => flushed?,
         }

@@ -37,7 +37,7 @@ impl VolumeFs {
                 self.local_allocate(ino, mode, at, len)
             } else {
                 self.volume
-                    .limits()
+                    .limits
                     .with_room(|| self.table_allocate(ino, mode, at, len))
             }
         })
@@ -55,7 +55,7 @@ impl VolumeFs {
         }
         let end = at.saturating_add(len);
         let grows = !mode.contains(FallocateFlags::KEEP_SIZE);
-        let max = self.volume.large_files().file_bytes_max();
+        let max = self.volume.large.file_bytes_max();
         if grows && end > max {
             return Err(VolumeError::TooLarge(max));
         }
@@ -70,7 +70,7 @@ impl VolumeFs {
         while zeroes && next < end {
             next = self.zero_range(ino, next, end, mode)?;
         }
-        self.volume.wake();
+        self.volume.work.wake();
         self.invalidate_other_mounts(vec![CacheInvalidation::Content { ino }]);
         Ok(())
     }
@@ -89,9 +89,9 @@ impl VolumeFs {
         let beyond = end.saturating_sub(at.max(data.len()).max(reserved));
         drop(data);
         let added = (end - at).saturating_sub(allocated).max(beyond);
-        let max = self.volume.large_files().file_bytes_max();
+        let max = self.volume.large.file_bytes_max();
         if added > 0 && end <= max {
-            self.volume.limits().require_room(growth)?;
+            self.volume.limits.require_room(growth)?;
             room::require_write_room(&self.volume, added, end)?;
         }
 
@@ -99,7 +99,7 @@ impl VolumeFs {
         let inode = table.inode(ino)?;
         let len = inode.data.len();
         let overlay = prepared.overlay_file(&inode.data);
-        self.volume.limits().require_room(end.saturating_sub(len))?;
+        self.volume.limits.require_room(end.saturating_sub(len))?;
         if let Some(file) = &overlay {
             let reserve =
                 |data: &File| Ok(fallocate(data, FallocateFlags::KEEP_SIZE, at, end - at));

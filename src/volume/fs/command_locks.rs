@@ -75,7 +75,7 @@ impl VolumeFs {
         for dir in dirs {
             if let Some((control_dir, _)) = self.find_control_directory(dir)? {
                 paths.push(VolumePath::from_names(
-                    &self.volume.lock().path_of(control_dir),
+                    &self.volume.lock().inodes.path_of(control_dir),
                 ));
             }
         }
@@ -120,7 +120,7 @@ impl VolumeFs {
         let Some(dir) = self.resolve(at)? else {
             return Ok(());
         };
-        let entries = self.table_list(dir)?;
+        let entries = self.volume.table.list(self.volume.cx(), dir)?;
         for entry in &entries {
             if !self.is_foreign_lock(dir, entry.name.as_bytes())? {
                 return Ok(());

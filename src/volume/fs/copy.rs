@@ -42,10 +42,10 @@ impl VolumeFs {
             // Only the first request of a copy of the whole file begins to share chunks.
             if at == 0 && len >= size {
                 self.check_inode_writable(to)?;
-                self.volume.large_files().check_for_copy(&head)?;
+                self.volume.large.check_for_copy(&head)?;
             }
             let by_reference = || self.copy_by_reference(from, head, to, at, len);
-            if let Some(n) = self.volume.limits().with_room(by_reference)? {
+            if let Some(n) = self.volume.limits.with_room(by_reference)? {
                 return Ok(n);
             }
         }
@@ -75,7 +75,7 @@ impl VolumeFs {
     /// Returns whether a copy from a file must verify stored content, which takes long and may wait for other nodes.
     #[must_use]
     pub fn copy_needs_check(&self, from: InodeNumber) -> bool {
-        let large = self.volume.large_files();
+        let large = &self.volume.large;
         self.find_copy_source(from)
             .is_some_and(|(head, _)| large.needs_check_for_copy(&head).unwrap_or(false))
     }
@@ -111,7 +111,7 @@ impl VolumeFs {
             if at > 0 || len < size || !is_empty || i.removed {
                 return Ok(None);
             }
-            self.volume.limits().charge(to, || size)?;
+            self.volume.limits.charge(to, || size)?;
             let patch = JournalPatch::Open {
                 id: i.id(),
                 base: i.shown.versions.iter().map(|v| v.content).collect(),

@@ -168,7 +168,9 @@ impl VolumeFs {
         let inheritable = &parent_inode.shown.xattrs;
         let acl::InitialPermissions { mut mode, xattrs } =
             acl::inherit(inheritable, kind, mode & 0o7777, caller.umask);
-        let (mut uid, mut gid) = self.stored_owner(caller.uid, caller.gid, parent_inode);
+        let (mut uid, mut gid) = self
+            .owner
+            .stored_owner(caller.uid, caller.gid, parent_inode);
         // Programs use a trash only if its user owns it, also where root runs the node.
         let user = trash_user(name.as_bytes(), parent_inode.shown.name.as_bytes());
         if user == Some(caller.uid) && caller.uid != 0 {

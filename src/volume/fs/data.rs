@@ -9,6 +9,7 @@ use cellfs_base::clock;
 use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_commits::journal::JournalPatch;
 use cellfs_model::record::model::FileKind;
+use cellfs_storage::git::objects::ObjectStore;
 
 use super::errno::busy;
 use super::patches::{replace_content, write_bytes};
@@ -61,9 +62,9 @@ impl VolumeFs {
         let mask = table.databases.mask_of(ino);
         drop(table);
 
-        let read = || self.volume.read(&data, at, len);
+        let read = || self.volume.contents.read(&data, at, len);
         let mut bytes = match absent {
-            AbsentChunks::Fetch => self.volume.large_files().retry_with_fetch(read)?,
+            AbsentChunks::Fetch => self.volume.large.retry_with_fetch(read)?,
             AbsentChunks::Fail => read()?,
         };
         if let Some(mask) = mask {
@@ -84,7 +85,7 @@ impl VolumeFs {
         match content {
             InodeContent::Blob {
                 id, chunked: true, ..
-            } => self.volume.large_files().drop_section(&id, section),
+            } => self.volume.large.drop_section(&id, section),
             _ => Ok(()),
         }
     }
@@ -94,12 +95,7 @@ impl VolumeFs {
         let data = self.volume.lock().inodes.get(&ino).map(|i| i.data.clone());
         data.is_some_and(|d| {
             let is_paused = d.overlay().is_some_and(|file| file.pauses.is_paused());
-            is_paused
-                || self
-                    .volume
-                    .large_files()
-                    .may_need_fetch(&d)
-                    .unwrap_or(false)
+            is_paused || self.volume.large.may_need_fetch(&d).unwrap_or(false)
         })
     }
 
@@ -109,7 +105,7 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `ReadOnly`, `IsDir`, or a journal or I/O error, leaving the file unchanged.
     pub fn write(&self, ino: InodeNumber, at: u64, bytes: &[u8]) -> FsResult<u32> {
-        self.volume.limits().with_room(|| {
+        self.volume.limits.with_room(|| {
             self.with_rerouting(ino, || {
                 self.write_or_append(ino, at, WritePlacement::AtOffset, bytes)
             })
@@ -121,7 +117,7 @@ impl VolumeFs {
     /// # Errors
     /// The same as [`VolumeFs::write`].
     pub fn append(&self, ino: InodeNumber, expected: u64, bytes: &[u8]) -> FsResult<u32> {
-        self.volume.limits().with_room(|| {
+        self.volume.limits.with_room(|| {
             self.with_rerouting(ino, || {
                 self.write_or_append(ino, expected, WritePlacement::AtEnd, bytes)
             })
@@ -158,7 +154,7 @@ impl VolumeFs {
             let was_small = end <= SMALL_FILE_BYTES_MAX;
             end = at.saturating_add(u64::from(n));
             if (end <= SMALL_FILE_BYTES_MAX || !was_small)
-                && end <= self.volume.large_files().file_bytes_max()
+                && end <= self.volume.large.file_bytes_max()
             {
                 break (table, prepared, at);
             }
@@ -182,7 +178,8 @@ impl VolumeFs {
         // If the offset was outdated, this mount has cached the bytes in the wrong place.
         if at != offset {
             self.volume
-                .invalidate_mounts(None, vec![CacheInvalidation::Content { ino }]);
+                .mounts
+                .invalidate(None, &[CacheInvalidation::Content { ino }]);
         }
         self.invalidate_other_mounts(vec![CacheInvalidation::Content { ino }]);
         Ok(n)
@@ -193,7 +190,7 @@ impl VolumeFs {
         let end = offset.saturating_add(len);
         let is_reserved = || {
             if self.is_local(ino) {
-                let file = self.volume.local().writable_file(ino).ok();
+                let file = self.volume.local.writable_file(ino).ok();
                 let metadata = file.and_then(|file| file.metadata().ok());
                 return metadata.is_some_and(|metadata| end <= metadata.blocks() * 512);
             }
@@ -246,7 +243,7 @@ impl VolumeFs {
         end: u64,
         changed: &ChangedBytes,
     ) -> FsResult<(MutexGuard<'_, InodeTable>, PreparedOverlay)> {
-        let max = self.volume.large_files().file_bytes_max();
+        let max = self.volume.large.file_bytes_max();
         if end > max {
             return Err(VolumeError::TooLarge(max));
         }
@@ -281,8 +278,8 @@ impl VolumeFs {
                     let is_in_place =
                         is_in_place() || s.loan().is_some() && i.passthrough.is_none();
                     drop(table);
-                    if !is_in_place || !self.volume.prepare_overwrite(&s, &range)? {
-                        self.volume.thaw_overlay(&s)?;
+                    if !is_in_place || !self.volume.contents.prepare_overwrite(&s, &range)? {
+                        self.volume.contents.thaw_overlay(&s)?;
                     }
                 }
                 InodeContent::Blob { id, chunked, .. }
@@ -291,7 +288,7 @@ impl VolumeFs {
                     let data = i.data.clone();
                     let head = *id;
                     drop(table);
-                    match self.volume.borrow_container(&head, &range)? {
+                    match self.volume.contents.borrow_container(&head, &range)? {
                         Some(file) => prepared.copy = Some((data, file)),
                         None => may_borrow = false,
                     }
@@ -303,7 +300,7 @@ impl VolumeFs {
                 InodeContent::Overlay(s) if is_first && !prepared.is_synced(s) => {
                     let s = s.clone();
                     drop(table);
-                    self.volume.sync_overlay(&s)?;
+                    self.volume.contents.sync_overlay(&s)?;
                     prepared.synced = Some(s);
                 }
                 InodeContent::Memory(_) | InodeContent::Blob { .. }
@@ -314,10 +311,10 @@ impl VolumeFs {
                     let must_sync =
                         !(i.removed || i.is_new && dirty.is_some_and(|d| !d.was_synced));
                     drop(table);
-                    let copy = self.volume.copy_to_overlay(&data)?;
+                    let copy = self.volume.contents.copy_to_overlay(&data)?;
                     room::require_room_after_copy(&self.volume, data.len())?;
                     if must_sync {
-                        self.volume.sync_overlay(&copy)?;
+                        self.volume.contents.sync_overlay(&copy)?;
                     }
                     prepared.copy = Some((data, copy));
                 }
@@ -385,7 +382,7 @@ impl VolumeFs {
         }
         if !i.removed {
             self.volume
-                .limits()
+                .limits
                 .charge(ino, || end.saturating_sub(i.data.len()))?;
         }
         if i.passthrough.is_some() {
@@ -414,7 +411,7 @@ impl VolumeFs {
                 data = Some(InodeContent::Overlay(copy));
             }
             InodeContent::Blob { .. } => {
-                let bytes = self.volume.read(&i.data.clone(), 0, u32::MAX)?;
+                let bytes = self.volume.contents.read(&i.data.clone(), 0, u32::MAX)?;
                 data = Some(InodeContent::Memory(Arc::new(bytes)));
             }
             InodeContent::Memory(_) => {}
@@ -428,7 +425,7 @@ impl VolumeFs {
             let known = !table.uncommitted.is_committing(ino)
                 && !is_chunked
                 && !i.shown.blob.is_null()
-                && self.volume.is_stored(&i.shown.blob)?;
+                && self.volume.repo.has(&i.shown.blob)?;
             if let (false, InodeContent::Memory(m)) = (known, data.as_ref().unwrap_or(&i.data))
                 && !m.is_empty()
             {
@@ -506,7 +503,7 @@ impl VolumeFs {
         let i = table.inode_mut(ino)?;
         if !removed {
             self.volume
-                .limits()
+                .limits
                 .credit(ino, i.data.len().saturating_sub(len));
         }
         if starts_empty {
@@ -543,7 +540,7 @@ impl VolumeFs {
         if is_paused {
             self.volume.lock().waiting.resume(ino, Instant::now());
         }
-        self.volume.wake();
+        self.volume.work.wake();
         synced
     }
 
@@ -554,12 +551,12 @@ impl VolumeFs {
             table.uncommitted.note_flush(ino);
             table.uncommitted.note_sync(ino);
             table.databases.note_sync(ino);
-            (table.inode(ino)?.data.clone(), self.volume.journal().last())
+            (table.inode(ino)?.data.clone(), self.volume.journal.last())
         };
         if let InodeContent::Overlay(s) = data {
-            self.volume.sync_overlay(&s)?;
+            self.volume.contents.sync_overlay(&s)?;
         }
-        Ok(self.volume.journal().sync(last)?)
+        Ok(self.volume.journal.sync(last)?)
     }
 
     /// Makes every earlier directory change durable.
@@ -567,8 +564,8 @@ impl VolumeFs {
     /// # Errors
     /// Fails on a journal error.
     pub fn fsync_dir(&self) -> FsResult<()> {
-        let last = self.volume.journal().last();
-        Ok(self.volume.journal().sync(last)?)
+        let last = self.volume.journal.last();
+        Ok(self.volume.journal.sync(last)?)
     }
 }
 

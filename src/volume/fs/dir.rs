@@ -3,9 +3,10 @@
 use cellfs_base::name::EntryName;
 use cellfs_model::record::model::FileKind;
 
-use super::{FsResult, InodeStat, VolumeFs};
+use super::FsResult;
 use crate::inodes::inode::{InodeNumber, SubdirCount};
-use crate::inodes::inode_table::stable_ino;
+use crate::inodes::inode_table::{LookupContext, stable_ino};
+use crate::inodes::shared_table::SharedInodeTable;
 
 /// Cookies below this are for `.` and `..`.
 const FIRST_COOKIE: u64 = 16;
@@ -39,11 +40,15 @@ impl ReaddirEntry {
     }
 }
 
-impl VolumeFs {
-    /// Implements [`VolumeFs::list`] for the inode table.
-    pub(super) fn table_list(&self, dir: InodeNumber) -> FsResult<Vec<ReaddirEntry>> {
-        let mut table = self.volume.lock();
-        let names = table.list(self.volume.cx(), dir)?;
+impl SharedInodeTable {
+    /// Implements [`super::VolumeFs::list`] for the inode table.
+    pub(super) fn list(
+        &self,
+        cx: LookupContext<'_>,
+        dir: InodeNumber,
+    ) -> FsResult<Vec<ReaddirEntry>> {
+        let mut table = self.lock();
+        let names = table.list(cx, dir)?;
         let dirs = names.iter().filter(|l| l.kind == FileKind::Dir).count();
         table.inode_mut(dir)?.subdirs = SubdirCount::Count(u32::try_from(dirs).unwrap_or(u32::MAX));
         drop(table);
@@ -55,17 +60,9 @@ impl VolumeFs {
         Ok(entries)
     }
 
-    /// Implements [`VolumeFs::parent`] for the inode table.
-    pub(super) fn table_parent(&self, dir: InodeNumber) -> FsResult<InodeNumber> {
-        let table = self.volume.lock();
+    /// Implements [`super::VolumeFs::parent`] for the inode table.
+    pub(super) fn parent(&self, dir: InodeNumber) -> FsResult<InodeNumber> {
+        let table = self.lock();
         Ok(table.inode(dir)?.place.as_ref().map_or(dir, |(p, _)| *p))
-    }
-
-    /// Looks up an entry of a listing. Returns `None` if the entry has been removed since.
-    ///
-    /// # Errors
-    /// See [`VolumeFs::lookup`].
-    pub fn lookup_entry(&self, dir: InodeNumber, e: &ReaddirEntry) -> FsResult<Option<InodeStat>> {
-        self.lookup(dir, e.name.as_bytes())
     }
 }

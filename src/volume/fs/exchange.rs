@@ -36,7 +36,7 @@ impl VolumeFs {
         if is_inside(&table, to.dir, one) || is_inside(&table, from.dir, other) {
             return Err(VolumeError::Invalid("a directory cannot move into itself"));
         }
-        self.volume.limits().require_unprotected(to.name)?;
+        self.volume.limits.require_unprotected(to.name)?;
         let now = clock::now_ns();
         let forth = self.move_changes(&mut table, one, None, to)?;
         let back = self.move_changes(&mut table, other, None, from)?;

@@ -13,9 +13,10 @@ use std::os::unix::fs::MetadataExt;
 use cellfs_model::record::model::FileKind;
 use rustix::fs::SeekFrom;
 
-use super::{FsResult, VolumeFs};
+use super::FsResult;
 use crate::error::VolumeError;
 use crate::inodes::inode::{InodeContent, InodeNumber};
+use crate::inodes::shared_table::SharedInodeTable;
 
 /// The target of an `lseek` call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,15 +36,10 @@ impl SeekTarget {
     }
 }
 
-impl VolumeFs {
-    /// Implements [`VolumeFs::seek`] for the inode table.
-    pub(super) fn table_seek(
-        &self,
-        ino: InodeNumber,
-        target: SeekTarget,
-        at: u64,
-    ) -> FsResult<u64> {
-        let table = self.volume.lock();
+impl SharedInodeTable {
+    /// Implements [`super::VolumeFs::seek`] for the inode table.
+    pub(super) fn seek(&self, ino: InodeNumber, target: SeekTarget, at: u64) -> FsResult<u64> {
+        let table = self.lock();
         let i = table.inode(ino)?;
         if i.kind == FileKind::Dir {
             return Err(VolumeError::IsDir);

@@ -74,11 +74,11 @@ impl VolumeFs {
         if write {
             self.check_writable()?;
         }
-        self.volume.local().open_handle(ino, write)
+        self.volume.local.open_handle(ino, write)
     }
 
     pub(super) fn local_release(&self, ino: InodeNumber, write: bool) {
-        let was_known = self.volume.local().release_handle(ino, write);
+        let was_known = self.volume.local.release_handle(ino, write);
         // The kernel reports a close late, often during the rename that makes the file replicated.
         if !was_known && !self.is_local(ino) {
             return self.release(ino, write);
@@ -91,22 +91,22 @@ impl VolumeFs {
 
     /// Fails with `Stale` if the file has become replicated, perhaps without the change.
     fn finish_local_write(&self, ino: InodeNumber) -> FsResult<()> {
-        self.volume.local().count_change(ino)?;
+        self.volume.local.count_change(ino)?;
         self.announce_local_write(ino);
         Ok(())
     }
 
     fn announce_local_write(&self, ino: InodeNumber) {
-        let stale = vec![CacheInvalidation::Content { ino }];
-        self.volume.invalidate_mounts(Some(self.mount), stale);
+        let stale = [CacheInvalidation::Content { ino }];
+        self.volume.mounts.invalidate(Some(self.mount), &stale);
     }
 
     pub(super) fn local_getattr(&self, ino: InodeNumber) -> FsResult<InodeStat> {
-        Ok(to_inode_stat(&self.volume.local().stat(ino)?))
+        Ok(to_inode_stat(&self.volume.local.stat(ino)?))
     }
 
     pub(super) fn local_setattr(&self, ino: InodeNumber, set: SetAttr) -> FsResult<InodeStat> {
-        let local = self.volume.local();
+        let local = &self.volume.local;
         if let Some(len) = set.size {
             local
                 .writable_file(ino)?
@@ -152,7 +152,7 @@ impl VolumeFs {
     }
 
     pub(super) fn local_read(&self, ino: InodeNumber, at: u64, len: u32) -> FsResult<Vec<u8>> {
-        read_at(&*self.volume.local().readable_file(ino)?, at, len.into())
+        read_at(&*self.volume.local.readable_file(ino)?, at, len.into())
     }
 
     /// Writes at `at`, or at the end of the file.
@@ -162,7 +162,7 @@ impl VolumeFs {
         at: Option<u64>,
         bytes: &[u8],
     ) -> FsResult<u32> {
-        let file = self.volume.local().writable_file(ino)?;
+        let file = self.volume.local.writable_file(ino)?;
         let at = at.map_or_else(|| file.metadata().map(|metadata| metadata.len()), Ok);
         let written = at.and_then(|at| file.write_at(bytes, at));
         self.finish_local_write(ino)?;
@@ -176,13 +176,13 @@ impl VolumeFs {
         at: u64,
         len: u64,
     ) -> FsResult<()> {
-        let file = self.volume.local().writable_file(ino)?;
+        let file = self.volume.local.writable_file(ino)?;
         rustix::fs::fallocate(&file, flags, at, len).map_err(local_error)?;
         self.finish_local_write(ino)
     }
 
     pub(super) fn local_seek(&self, ino: InodeNumber, what: SeekTarget, at: u64) -> FsResult<u64> {
-        let file = self.volume.local().readable_file(ino)?;
+        let file = self.volume.local.readable_file(ino)?;
         rustix::fs::seek(file, what.starting_at(at)).map_err(local_error)
     }
 
@@ -192,6 +192,6 @@ impl VolumeFs {
     /// Fails on an I/O error.
     pub fn sync_local_entries(&self, dir: InodeNumber) -> FsResult<()> {
         let mut parents = self.local_parents(dir).into_iter();
-        parents.try_for_each(|parent| self.volume.local().sync_dir(parent))
+        parents.try_for_each(|parent| self.volume.local.sync_dir(parent))
     }
 }

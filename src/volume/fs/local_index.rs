@@ -97,6 +97,7 @@ impl VolumeFs {
                 && !index.gains_trust(*old_mtime, mtime)
                 && self
                     .volume
+                    .contents
                     .read(content, 0, u32::MAX)
                     .is_ok_and(|stored| stored == shared)
         });
@@ -120,7 +121,7 @@ impl VolumeFs {
             .local_indexes()
             .hold_index_bytes(shared, save.mtime)?;
         if let Some(overlay) = content.overlay() {
-            self.volume.sync_overlay(overlay)?;
+            self.volume.contents.sync_overlay(overlay)?;
         }
         Ok(content)
     }
@@ -142,14 +143,16 @@ impl VolumeFs {
         }
         let inode = table.inode(old)?;
         let lock = &file.metadata;
-        let owner = self.stored_owner(lock.uid(), lock.gid(), table.inode(at.dir)?);
+        let owner = self
+            .owner
+            .stored_owner(lock.uid(), lock.gid(), table.inode(at.dir)?);
         // Fewer permissions wait for the next change, or machines with different umasks would answer each other.
         let has_new_rights = lock.mode() & 0o7777 & !inode.attr.mode != 0
             || owner != (inode.attr.uid, inode.attr.gid);
         if has_new_rights || !can_change_inode(&table, inode) {
             return Ok(false);
         }
-        self.volume.limits().check_overwrite(inode)?;
+        self.volume.limits.check_overwrite(inode)?;
 
         let now = clock::now_ns();
         let mut new = VolumeInode {
@@ -163,7 +166,7 @@ impl VolumeFs {
             previous_versions: inode.previous_versions.clone(),
             ..VolumeInode::new(file.ino, inode.shown.clone())
         };
-        let Some(handles) = self.volume.local().hand_over(file, Ok)? else {
+        let Some(handles) = self.volume.local.hand_over(file, Ok)? else {
             return Ok(false);
         };
         new.lookups = handles.lookups;
@@ -244,8 +247,8 @@ impl VolumeFs {
         let Some(checkout) = self.find_checkout(dir)? else {
             return Ok(None);
         };
-        let read = || self.volume.read(&stored, 0, u32::MAX);
-        let index = IndexBytes::parse(self.volume.large_files().retry_with_fetch(read)?);
+        let read = || self.volume.contents.read(&stored, 0, u32::MAX);
+        let index = IndexBytes::parse(self.volume.large.retry_with_fetch(read)?);
         // An index that git has not saved here, such as a copied one, keeps its bytes.
         let Some(shared) = index.filter(IndexBytes::is_shared) else {
             return Ok(None);
@@ -273,15 +276,15 @@ impl VolumeFs {
             inode.index_form = IndexForm::Stored;
             return Ok(());
         };
-        self.volume.limits().check_overwrite(inode)?;
+        self.volume.limits.check_overwrite(inode)?;
         drop(table);
 
         // A saved index shares its overlay file with `SavedIndexes`, which must not see the writes.
-        let bytes = self.volume.read(&local.content, 0, u32::MAX)?;
+        let bytes = self.volume.contents.read(&local.content, 0, u32::MAX)?;
         let mtime = self.volume.lock().inode(ino)?.readable_mtime();
         let content = self.volume.local_indexes().hold_index_bytes(bytes, mtime)?;
         if let Some(overlay) = content.overlay() {
-            self.volume.sync_overlay(overlay)?;
+            self.volume.contents.sync_overlay(overlay)?;
         }
 
         let mut table = self.lock_as_sole_writer(|_| Ok(vec![ino]))?;

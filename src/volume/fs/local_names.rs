@@ -36,7 +36,7 @@ use crate::local::{
 impl VolumeFs {
     /// Returns the stored directories that hold the local entries of a directory.
     pub(super) fn local_parents(&self, dir: InodeNumber) -> Vec<LocalParent> {
-        let local = self.volume.local();
+        let local = &self.volume.local;
         if is_local_inode(dir) {
             return vec![LocalParent::Local(dir)];
         }
@@ -54,7 +54,7 @@ impl VolumeFs {
         for parent in self.local_parents(dir) {
             let name = name.clone();
             let name = LocalName { parent, name };
-            if is_local_inode(dir) || self.volume.local().peek(&name)?.is_some() {
+            if is_local_inode(dir) || self.volume.local.peek(&name)?.is_some() {
                 return Ok(Some(name));
             }
         }
@@ -73,7 +73,7 @@ impl VolumeFs {
         }
         let is_local_file =
             !class.is_dir() && (self.is_command_lock(at)? || self.is_vacated_local_name(at)?);
-        if !is_local_file && !self.volume.ignores(dir, name, class)? {
+        if !is_local_file && !self.volume.local_rules.ignores(dir, name, class)? {
             return Ok(None);
         }
         self.new_local_name(at).map(Some)
@@ -81,7 +81,7 @@ impl VolumeFs {
 
     /// Returns whether a name is free, and a local file that no rule names has just left it.
     pub(super) fn is_vacated_local_name(&self, at: FolderName<'_>) -> FsResult<bool> {
-        let local = self.volume.local();
+        let local = &self.volume.local;
         if !local.vacated_names().sweep() {
             return Ok(false);
         }
@@ -98,13 +98,14 @@ impl VolumeFs {
                 || self.is_command_lock(at)?
                 || self
                     .volume
+                    .local_rules
                     .ignores(at.dir, at.name, EntryClass::NonDirectory)?
                 || self.replicated_kind(at)?.is_some())
         };
         if !is_decided().unwrap_or(false)
             && let Ok(name) = self.new_local_name(at)
         {
-            self.volume.local().vacated_names().note(name, Some(()));
+            self.volume.local.vacated_names().note(name, Some(()));
         }
     }
 
@@ -143,14 +144,14 @@ impl VolumeFs {
                 .map(|&ino| CacheInvalidation::Attr { ino }),
         );
         stale.push(stale_entry(at));
-        self.volume.invalidate_mounts(Some(self.mount), stale);
+        self.volume.mounts.invalidate(Some(self.mount), &stale);
     }
 
     /// Makes this mount look again at a name that a local entry has left.
     fn reveal_hidden_entry(&self, at: FolderName<'_>) {
         if self.replicated_kind(at).is_ok_and(|kind| kind.is_some()) {
-            let stale = vec![stale_entry(at), CacheInvalidation::Content { ino: at.dir }];
-            self.volume.invalidate_mounts(None, stale);
+            let stale = [stale_entry(at), CacheInvalidation::Content { ino: at.dir }];
+            self.volume.mounts.invalidate(None, &stale);
         }
     }
 
@@ -164,7 +165,7 @@ impl VolumeFs {
             let name = EntryName::new(name)?;
             let name = LocalName { parent, name };
             let number = self.number_for_sharing(&name);
-            if let Some(stat) = self.volume.local().lookup(&name, number)? {
+            if let Some(stat) = self.volume.local.lookup(&name, number)? {
                 return Ok(Some(to_inode_stat(&stat)));
             }
         }
@@ -179,7 +180,7 @@ impl VolumeFs {
     ) -> FsResult<()> {
         let mut all = Vec::new();
         for parent in self.local_parents(dir) {
-            for entry in self.volume.local().read_dir(parent)?.into_iter().flatten() {
+            for entry in self.volume.local.read_dir(parent)?.into_iter().flatten() {
                 let entry = entry.map_err(local_error)?;
                 let name = EntryName::new(entry.file_name().as_bytes())?;
                 let kind = kind_of(entry.file_type().map_err(local_error)?, 0);
@@ -310,7 +311,7 @@ impl VolumeFs {
             new.mode |= if is_dir { libc::S_ISGID } else { 0 };
         }
         let number = self.number_for_sharing(&name);
-        let create = || self.volume.local().create(&name, &new, number);
+        let create = || self.volume.local.create(&name, &new, number);
         let stat = self.create_through_gate(at, create)?;
         self.announce_local_change(at, &[]);
         Ok(Some(to_inode_stat(&stat)))
@@ -333,7 +334,7 @@ impl VolumeFs {
         if self.replicated_kind(at)?.is_some() {
             return Err(VolumeError::Exists);
         }
-        let stat = self.volume.local().link(ino, &name)?;
+        let stat = self.volume.local.link(ino, &name)?;
         self.announce_local_change(at, &[Some(ino)]);
         Ok(Some(to_inode_stat(&stat)))
     }
@@ -344,7 +345,7 @@ impl VolumeFs {
             self.check_no_local_entries(at)?;
             return Ok(false);
         };
-        let removed = self.volume.local().remove(&name, is_dir)?;
+        let removed = self.volume.local.remove(&name, is_dir)?;
         if !is_dir {
             self.note_vacated_local_name(at);
         }
@@ -356,12 +357,12 @@ impl VolumeFs {
 
     /// Fails if the name is a replicated directory with local entries.
     fn check_no_local_entries(&self, at: FolderName<'_>) -> FsResult<()> {
-        if self.volume.local().is_empty() {
+        if self.volume.local.is_empty() {
             return Ok(());
         }
         let ino = self.resolve(at)?;
         for parent in ino.map(|ino| self.local_parents(ino)).unwrap_or_default() {
-            let listing = self.volume.local().read_dir(parent)?;
+            let listing = self.volume.local.read_dir(parent)?;
             if listing.is_some_and(|mut entries| entries.next().is_some()) {
                 return Err(VolumeError::NotEmpty);
             }
@@ -390,7 +391,7 @@ impl VolumeFs {
             }
             return Ok(false);
         };
-        let local = self.volume.local();
+        let local = &self.volume.local;
         let is_dir = local.peek(&source)?.ok_or(VolumeError::NotFound)?.is_dir();
         let old = from.name.as_bytes();
         let new = to.name.as_bytes();

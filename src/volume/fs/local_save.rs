@@ -62,12 +62,12 @@ impl VolumeFs {
             return Ok(Some(WaitReason::ForLocalName));
         }
         for parent in self.local_parents(dir) {
-            if self.volume.local().has_file_in(parent)? {
+            if self.volume.local.has_file_in(parent)? {
                 return Ok(Some(WaitReason::BesideLocalFile));
             }
         }
         let looks_temporary = is_private_mode(mode) || is_temporary_name(name.as_bytes());
-        let may_become_local = looks_temporary && self.volume.has_ignore_rules(dir);
+        let may_become_local = looks_temporary && self.volume.local_rules.has_ignore_rules(dir);
         Ok(may_become_local.then_some(WaitReason::LooksTemporary))
     }
 
@@ -82,13 +82,14 @@ impl VolumeFs {
             let is_local = match self.local_name(at)? {
                 Some(local) => self
                     .volume
-                    .local()
+                    .local
                     .peek(&local)?
                     .is_some_and(|metadata| !metadata.is_dir()),
                 None if self.is_vacated_local_name(at)? => true,
                 // Unreadable rules have refused the new name already, unless it serves their repair.
                 None => {
                     self.volume
+                        .local_rules
                         .ignores(dir, &name, EntryClass::NonDirectory)
                         .unwrap_or(false)
                         && self.replicated_kind(at)?.is_none()
@@ -114,13 +115,13 @@ impl VolumeFs {
         self.volume.lock().waiting.pause(ino);
         let moved = self.move_to_local_tree(ino, from, &target, flags);
         self.volume.lock().waiting.resume(ino, Instant::now());
-        self.volume.wake();
+        self.volume.work.wake();
         self.announce_local_change(from, &[Some(ino)]);
         self.announce_local_change(to, &[]);
         if moved.is_err() {
             // The names may have changed although the kernel hears of a failure.
-            let stale = vec![stale_entry(from), stale_entry(to)];
-            self.volume.invalidate_mounts(None, stale);
+            let stale = [stale_entry(from), stale_entry(to)];
+            self.volume.mounts.invalidate(None, &stale);
         }
         moved.map(|()| true)
     }
@@ -155,7 +156,7 @@ impl VolumeFs {
         let target = match self.local_name(to)? {
             // The backup of a replicated document must not take the document's identity away.
             Some(_) if !is_waiting && new.starts_with(old) && is_backup_name(old, new) => None,
-            Some(name) if is_temporary || self.volume.local().peek(&name)?.is_some() => Some(name),
+            Some(name) if is_temporary || self.volume.local.peek(&name)?.is_some() => Some(name),
             None if self.save_judge().follows_shared_backup(to, successor)? => None,
             None if (is_temporary || is_recent) && self.replicated_kind(to)?.is_none() => {
                 self.ignored_name(to, EntryClass::NonDirectory)?
@@ -174,17 +175,17 @@ impl VolumeFs {
     ) -> FsResult<()> {
         for _ in 0..STAGING_ATTEMPTS_MAX {
             let content = self.volume.lock().inode(ino)?.data.clone();
-            let staged = self.volume.stage_local_file(content)?;
+            let staged = self.volume.local_rules.stage_local_file(content)?;
             if !self.switch_sides(ino, &staged, from, target, flags)? {
                 continue;
             }
             staged.sync()?;
-            self.volume.local().sync_dir(target.parent)?;
+            self.volume.local.sync_dir(target.parent)?;
             // Without the deletion, recovery would commit the temporary file.
             self.fsync_dir()?;
             staged.unlink_source()?;
             drop(staged);
-            self.volume.sweep_overlays();
+            self.volume.contents.sweep_overlays();
             return Ok(());
         }
         Err(busy())
@@ -222,7 +223,7 @@ impl VolumeFs {
         if is_tied || !can_become_local(inode) {
             return Err(VolumeError::CrossesLocalBorder);
         }
-        self.volume.limits().check_move(&table, inode)?;
+        self.volume.limits.check_move(&table, inode)?;
         let stat = self.stat_of(inode);
         let attr = InodeAttr {
             uid: Some(stat.uid),
@@ -236,7 +237,7 @@ impl VolumeFs {
             opens: inode.opens,
             writers: inode.writers,
         };
-        let replaced = self.volume.local().install(staged, target, flags, || {
+        let replaced = self.volume.local.install(staged, target, flags, || {
             self.remove_name(&mut table, ino, at)?;
             Ok(Some(adopted))
         })?;

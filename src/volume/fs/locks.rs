@@ -68,7 +68,7 @@ impl VolumeFs {
     /// # Errors
     /// Fails if the inode's writes were set aside.
     pub fn lease_of(&self, ino: InodeNumber) -> FsResult<Option<LeaseId>> {
-        if self.volume.ordered().board().is_in_use() {
+        if self.volume.ordered.board().is_in_use() {
             self.volume.lock().lease_of(ino)
         } else {
             Ok(None)
@@ -90,7 +90,7 @@ impl VolumeFs {
     /// Returns a guard if a lease can be used without waiting.
     #[must_use]
     pub fn try_use_lease(&self, lease: LeaseId) -> Option<LeaseGuard> {
-        let board = self.volume.ordered().board();
+        let board = self.volume.ordered.board();
         let is_free = board.inspect(lease, |tenure, now| {
             tenure.admits(LeasePurpose::Work, None, now)
         })?;
@@ -136,7 +136,7 @@ impl VolumeFs {
             || entry.is_some_and(|at| matches!(self.replicated_kind(at), Ok(Some(_))));
         let deadline = clock::since_boot() + CHANGE_PATIENCE;
         let is_patient = || clock::since_boot() < deadline && !has_arrived();
-        match self.volume.ordered().board().enter_while(lease, is_patient) {
+        match self.volume.ordered.board().enter_while(lease, is_patient) {
             Err(VolumeError::Lease(LeaseRefusal::InUse(_))) if has_arrived() => {
                 Err(VolumeError::Exists)
             }
@@ -147,7 +147,7 @@ impl VolumeFs {
     /// Waits for the view to have an ordered directory at or below a missing name. The setting can arrive before the
     /// commit, and a second directory of that name would hide the files of the first until both are merged.
     pub(super) fn await_ordered_directory(&self, at: FolderName<'_>) -> FsResult<()> {
-        if !self.volume.ordered().board().is_in_use() {
+        if !self.volume.ordered.board().is_in_use() {
             return Ok(());
         }
         let lease = self.volume.lock().lease_below(at.dir, at.name);
@@ -180,7 +180,7 @@ impl VolumeFs {
             is_empty = refusals > 1 && self.test_inode(ino, |inode| inode.data.is_empty());
             !is_empty && clock::since_boot() < deadline
         };
-        match self.volume.ordered().board().enter_while(lease, is_patient) {
+        match self.volume.ordered.board().enter_while(lease, is_patient) {
             Err(_) if is_empty => Ok(None),
             entered => entered.map(Some),
         }
@@ -213,7 +213,7 @@ impl VolumeFs {
     /// Refuses to move or remove an ordered directory, or any ancestor of an ordered directory.
     pub(super) fn check_movable(&self, at: FolderName<'_>) -> FsResult<()> {
         let FolderName { dir, name } = at;
-        if self.volume.ordered().board().is_in_use()
+        if self.volume.ordered.board().is_in_use()
             && self.volume.lock().lease_below(dir, name).is_some()
         {
             return Err(super::errno::busy());
@@ -224,14 +224,14 @@ impl VolumeFs {
     /// Returns a number for [`Self::await_voters`].
     #[must_use]
     pub fn withdrawal_count(&self) -> u64 {
-        self.volume.ordered().board().withdrawal_count()
+        self.volume.ordered.board().withdrawal_count()
     }
 
     /// Returns whether anything in the ordered directory of an inode waits for a commit or for the voters.
     #[must_use]
     pub fn has_unaccepted_changes(&self, ino: InodeNumber) -> bool {
         let lease = self.lease_of(ino).ok().flatten();
-        lease.is_some_and(|lease| self.volume.ordered().has_changes(lease))
+        lease.is_some_and(|lease| self.volume.ordered.has_changes(lease))
     }
 
     /// Returns whether a file was only emptied so far. A shell closes a descriptor right after the truncation.
@@ -253,7 +253,7 @@ impl VolumeFs {
         scope: FlushScope,
     ) -> FsResult<()> {
         self.volume.lock().uncommitted.note_flush(ino);
-        self.volume.ordered().flush(withdrawals, scope)?;
+        self.volume.ordered.flush(withdrawals, scope)?;
         self.lease_of(ino).map(drop)
     }
 
@@ -285,7 +285,7 @@ impl VolumeFs {
     pub fn try_lock(&self, attempt: &mut LockAttempt) -> FsResult<LockProgress> {
         let ino = attempt.ino;
         let lock = attempt.lock;
-        let board = self.volume.ordered().board();
+        let board = self.volume.ordered.board();
         let mut table = self.volume.lock();
         let mut _guard = None;
         if let Some(lease) = table.lease_of(ino)? {
@@ -409,7 +409,7 @@ impl VolumeFs {
             );
         }
         open_databases::recognize_open_files(&self.volume, &mut table);
-        self.volume.ordered().board().note_change();
+        self.volume.ordered.board().note_change();
     }
 
     fn finish_release(
@@ -420,10 +420,10 @@ impl VolumeFs {
         let wakes_worker = release.has_released && table.awaits_unlock();
         drop(table);
         if release.has_released {
-            self.volume.ordered().board().wake_locks();
+            self.volume.ordered.board().wake_locks();
         }
         if wakes_worker {
-            self.volume.wake();
+            self.volume.work.wake();
         }
         release
     }

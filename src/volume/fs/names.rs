@@ -109,7 +109,7 @@ impl VolumeFs {
             _ => {}
         }
         if !at.name.as_bytes().starts_with(ADOPTION_PREFIX.as_bytes()) {
-            self.volume.limits().check_overwrite(table.inode(ino)?)?;
+            self.volume.limits.check_overwrite(table.inode(ino)?)?;
         }
         let notice = self.remove_name(&mut table, ino, at)?;
         let stale = [stale_entry(at), CacheInvalidation::Attr { ino }];
@@ -448,10 +448,10 @@ impl VolumeFs {
             table.touch_dir(dir, now);
         }
         drop(table);
-        self.volume.wake();
+        self.volume.work.wake();
         let entries = names.map(stale_entry);
         if is_outdated {
-            self.volume.invalidate_mounts(None, entries.to_vec());
+            self.volume.mounts.invalidate(None, &entries);
         }
         self.invalidate_other_mounts(notices.into_iter().flatten().chain(entries).collect());
     }

@@ -9,6 +9,7 @@ use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
 use cellfs_model::record::model::FileKind;
 use cellfs_programs::{SIGNATURE_BYTES, is_written_at_random};
+use cellfs_storage::git::objects::ObjectStore;
 
 use super::data::PreparedOverlay;
 use super::{FsResult, VolumeFs, xattr};
@@ -109,7 +110,7 @@ impl VolumeFs {
                 .is_some_and(|file| file.is_frozen())
             {
                 // A file that has just become a container is committed content, which the node verifies.
-                self.volume.release_overlay_if_clean(&mut table, ino);
+                self.volume.contents.release_if_clean(&mut table, ino);
             }
             let is_dirty = table.is_dirty(ino);
             let writes = &table.uncommitted;
@@ -124,7 +125,7 @@ impl VolumeFs {
                 return Err(VolumeError::Invalid("cannot open a special file"));
             }
             if access.write {
-                self.volume.limits().check_overwrite(i)?;
+                self.volume.limits.check_overwrite(i)?;
                 open_databases::check_current(&self.volume, i)?;
             }
             let strategy = self.choose_open_strategy(i, is_dirty, access, &ready);
@@ -178,7 +179,7 @@ impl VolumeFs {
                     let entry = self.open_passthrough(&mut table, ino, access.write, &s)?;
                     drop(table);
                     if let Some(n) = entry
-                        && let Err(e) = self.volume.journal().sync(n)
+                        && let Err(e) = self.volume.journal.sync(n)
                     {
                         self.release(ino, access.write);
                         return Err(e.into());
@@ -250,7 +251,7 @@ impl VolumeFs {
         let blob = self.volume.lock().inodes.get(&ino).and_then(wanted);
         // Ignore errors here: the actual read reports the error.
         if let Some(id) = blob
-            && let Ok(bytes) = self.volume.read_small_blob(&id)
+            && let Ok(bytes) = self.volume.blobs.read_small_blob(&id)
         {
             let mut table = self.volume.lock();
             if let Ok(i) = table.inode_mut(ino)
@@ -265,20 +266,20 @@ impl VolumeFs {
     /// Returns whether a writer is to change a very large file through the node, which needs no copy. Call without the
     /// lock.
     fn is_better_in_place(&self, id: FileId, name: &EntryName, data: &InodeContent) -> bool {
-        let large = self.volume.large_files();
+        let large = &self.volume.large;
         let is_stored =
             data.manifest().is_some() || data.overlay().is_some_and(|s| s.is_container());
         if !is_stored || data.len() < in_place_bytes_min() || large.write_counts.had_many_writes(id)
         {
             return false;
         }
-        let header = self.volume.read(data, 0, SIGNATURE_BYTES);
+        let header = self.volume.contents.read(data, 0, SIGNATURE_BYTES);
         header.is_ok_and(|header| !is_written_at_random(name.as_bytes(), &header))
     }
 
     /// A write must clear set-id bits and capabilities, and stay within a quota.
     fn must_see_writes(&self, i: &VolumeInode, access: OpenAccess) -> bool {
-        let has_quota = || self.volume.limits().current().quota.is_some();
+        let has_quota = || self.volume.limits.current().quota.is_some();
         access.write && (access.is_supervised || xattr::is_privileged(i) || has_quota())
     }
 
@@ -335,7 +336,7 @@ impl VolumeFs {
                 let is_there = if *chunked {
                     !access.write && descriptors::may_pin()
                 } else {
-                    self.volume.has_cache_file(id)
+                    self.volume.blobs.has_cache_file(id)
                         && (access.write || self.volume.blobs.is_verified(id))
                 };
                 let copy = ready.copy_of(&i.data);
@@ -362,23 +363,23 @@ impl VolumeFs {
         let s = match &data {
             InodeContent::Overlay(s) => {
                 if write && s.needs_thaw() {
-                    self.volume.thaw_overlay(s)?;
+                    self.volume.contents.thaw_overlay(s)?;
                 }
                 s.clone()
             }
             InodeContent::Blob { id, chunked, .. } if !chunked => {
-                self.volume.move_cache_to_overlay(id)?
+                self.volume.contents.move_cache_to_overlay(id)?
             }
             InodeContent::Blob { id, .. } if !write => {
                 let why = "passthrough on a container that is unverified, incomplete or in use";
                 if !self.volume.large.is_verified(id)? {
                     return Err(VolumeError::Unsupported(why));
                 }
-                let found = self.volume.claim_container(id)?;
+                let found = self.volume.contents.claim_container(id)?;
                 found.ok_or(VolumeError::Unsupported(why))?
             }
             InodeContent::Blob { .. } | InodeContent::Memory(_) => {
-                let copy = self.volume.copy_to_overlay(&data)?;
+                let copy = self.volume.contents.copy_to_overlay(&data)?;
                 room::require_room_after_copy(&self.volume, data.len())?;
                 copy
             }
@@ -388,7 +389,7 @@ impl VolumeFs {
             ready.copy = Some((data, s.clone()));
         }
         if write {
-            self.volume.sync_overlay(&s)?;
+            self.volume.contents.sync_overlay(&s)?;
             ready.synced = Some(s);
         }
         Ok(())
@@ -482,7 +483,7 @@ impl VolumeFs {
                 let has_stored_buffer = table.inode(ino).is_ok_and(|i| {
                     let has_buffer =
                         !table.is_dirty(i.ino) && matches!(i.data, InodeContent::Memory(_));
-                    has_buffer && self.volume.is_stored(&i.shown.blob).unwrap_or(false)
+                    has_buffer && self.volume.repo.has(&i.shown.blob).unwrap_or(false)
                 });
                 if has_stored_buffer {
                     table.free_buffer_after_close(ino);
@@ -492,7 +493,7 @@ impl VolumeFs {
         table.drop_if_idle(ino);
         drop(table);
         if ready {
-            self.volume.wake();
+            self.volume.work.wake();
         }
     }
 }

@@ -76,7 +76,8 @@ impl OwnTrash<'_> {
     fn is_local(self, dir: InodeNumber, names: &TrashNames) -> FsResult<bool> {
         for name in [&names.stored, &names.shown] {
             let at = FolderName::new(dir, name);
-            let is_ignored = self.0.volume.ignores(dir, name, EntryClass::Directory);
+            let rules = &self.0.volume.local_rules;
+            let is_ignored = rules.ignores(dir, name, EntryClass::Directory);
             if is_ignored.unwrap_or(true) || self.0.local_name(at)?.is_some() {
                 return Ok(true);
             }

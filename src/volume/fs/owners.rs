@@ -5,11 +5,10 @@
 //! directory that stores that user's id: another node may run as root, and would show root as the
 //! owner of the new entries. Threads: any, under the lock of the inode table.
 
-use cellfs_model::record::change::{MOUNT_OWNER, MetadataUpdate as Field};
-use cellfs_model::record::model::FileKind;
+use cellfs_model::record::change::MOUNT_OWNER;
 
-use super::{FsResult, SetAttr, VolumeFs};
-use crate::inodes::inode::{InodeNumber, VolumeInode};
+use super::{CallerCredentials, SetAttr};
+use crate::inodes::inode::VolumeInode;
 use crate::inodes::inode_table::InodeTable;
 
 /// A user id and a group id, each if there is one.
@@ -37,17 +36,18 @@ pub(super) fn id_after(old: Option<u32>, change: Option<u32>) -> Option<u32> {
     change.or(old).filter(|id| *id != MOUNT_OWNER)
 }
 
-impl VolumeFs {
+// These are the credentials of the mount's owner.
+impl CallerCredentials {
     /// Returns how a new entry in `dir` stores its owner and group.
-    pub(super) fn stored_owner(&self, uid: u32, gid: u32, dir: &VolumeInode) -> StoredOwner {
-        let uid = stored_id(uid, self.owner.uid, dir.attr.uid);
-        let gid = stored_id(gid, self.owner.gid, dir.attr.gid);
+    pub(super) fn stored_owner(self, uid: u32, gid: u32, dir: &VolumeInode) -> StoredOwner {
+        let uid = stored_id(uid, self.uid, dir.attr.uid);
+        let gid = stored_id(gid, self.gid, dir.attr.gid);
         (uid, gid)
     }
 
     /// Returns the ids that a `chown` has to store.
     pub(super) fn owner_to_store(
-        &self,
+        self,
         table: &InodeTable,
         inode: &VolumeInode,
         set: SetAttr,
@@ -60,49 +60,10 @@ impl VolumeFs {
         };
         let uid = set
             .uid
-            .and_then(|id| change(id, inode.attr.uid, self.owner.uid, dir.uid));
+            .and_then(|id| change(id, inode.attr.uid, self.uid, dir.uid));
         let gid = set
             .gid
-            .and_then(|id| change(id, inode.attr.gid, self.owner.gid, dir.gid));
+            .and_then(|id| change(id, inode.attr.gid, self.gid, dir.gid));
         (uid, gid)
-    }
-
-    /// Stores the owner of the entries that a rename has brought into `dir`, if a creation in `dir`
-    /// would store it. This mount shows the same owner afterwards.
-    pub(super) fn store_owner_after_move(
-        &self,
-        table: &mut InodeTable,
-        moved: InodeNumber,
-        dir: InodeNumber,
-    ) -> FsResult<()> {
-        let (Some(uid), gid) = self.stored_owner(self.owner.uid, self.owner.gid, table.inode(dir)?)
-        else {
-            return Ok(());
-        };
-        let mut todo = vec![moved];
-        while let Some(ino) = todo.pop() {
-            let Some(inode) = table.inodes.get(&ino) else {
-                continue;
-            };
-            if inode.attr.uid.is_some() {
-                table.drop_if_idle(ino);
-                continue;
-            }
-
-            let is_dir = inode.kind == FileKind::Dir;
-            let gid = inode.attr.gid.or(gid);
-            let mut fields = vec![Field::SetUid(uid)];
-            fields.extend(gid.map(Field::SetGid));
-            self.log_fields(table, ino, &fields)?;
-            let attr = &mut table.inode_mut(ino)?.attr;
-            attr.uid = Some(uid);
-            attr.gid = gid;
-            if is_dir {
-                for entry in table.list(self.volume.cx(), ino)? {
-                    todo.extend(table.child(self.volume.cx(), ino, &entry.name)?);
-                }
-            }
-        }
-        Ok(())
     }
 }

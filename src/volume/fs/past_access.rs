@@ -207,7 +207,7 @@ impl PastGuard<'_> {
             .into_iter()
             .flat_map(VolumeInode::places)
         {
-            let mut path = table.path_of(dir);
+            let mut path = table.inodes.path_of(dir);
             path.push(name.clone());
             paths.push(path);
         }
@@ -262,7 +262,7 @@ fn find_directory_path(
         below.push(place.name);
         dir = place.parent;
     }
-    let known = find_inode(table, dir).map(|inode| table.path_of(inode.ino));
+    let known = find_inode(table, dir).map(|inode| table.inodes.path_of(inode.ino));
     let mut path = known.unwrap_or_default();
     path.extend(below.into_iter().rev());
     Ok(path)

@@ -10,6 +10,7 @@ use cellfs_base::id::FileId;
 use cellfs_base::name::EntryName;
 use cellfs_commits::journal::JournalPatch;
 use cellfs_model::merge::visible::VisibleEntry;
+use cellfs_model::record::change::MetadataUpdate;
 use cellfs_model::record::model::FileKind;
 use cellfs_programs::saves::SaveStart;
 use cellfs_programs::saves::names::{is_backup_name, is_temporary_name};
@@ -244,7 +245,7 @@ impl VolumeFs {
             return Err(VolumeError::Invalid("a directory cannot move into itself"));
         }
 
-        let limits = self.volume.limits();
+        let limits = &self.volume.limits;
         limits.check_move(table, table.inode(op.moved)?)?;
         // The program would go on to write a new file under the old name.
         if limits.current().is_protected
@@ -384,6 +385,47 @@ impl VolumeFs {
             table.inode_mut(from)?.subdirs.adjust(-1);
             if op.target.is_none() {
                 table.inode_mut(to)?.subdirs.adjust(1);
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the owner of the entries that a rename has brought into `dir`, if a creation in `dir`
+    /// would store it. This mount shows the same owner afterwards.
+    fn store_owner_after_move(
+        &self,
+        table: &mut InodeTable,
+        moved: InodeNumber,
+        dir: InodeNumber,
+    ) -> FsResult<()> {
+        let (Some(uid), gid) =
+            self.owner
+                .stored_owner(self.owner.uid, self.owner.gid, table.inode(dir)?)
+        else {
+            return Ok(());
+        };
+        let mut todo = vec![moved];
+        while let Some(ino) = todo.pop() {
+            let Some(inode) = table.inodes.get(&ino) else {
+                continue;
+            };
+            if inode.attr.uid.is_some() {
+                table.drop_if_idle(ino);
+                continue;
+            }
+
+            let is_dir = inode.kind == FileKind::Dir;
+            let gid = inode.attr.gid.or(gid);
+            let mut fields = vec![MetadataUpdate::SetUid(uid)];
+            fields.extend(gid.map(MetadataUpdate::SetGid));
+            self.log_fields(table, ino, &fields)?;
+            let attr = &mut table.inode_mut(ino)?.attr;
+            attr.uid = Some(uid);
+            attr.gid = gid;
+            if is_dir {
+                for entry in table.list(self.volume.cx(), ino)? {
+                    todo.extend(table.child(self.volume.cx(), ino, &entry.name)?);
+                }
             }
         }
         Ok(())

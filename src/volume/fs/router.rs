@@ -46,7 +46,7 @@ impl VolumeFs {
     /// Returns whether an inode is a local file or directory.
     #[must_use]
     pub fn is_local(&self, ino: InodeNumber) -> bool {
-        self.volume.local().contains(ino)
+        self.volume.local.contains(ino)
     }
 
     /// Runs an operation, and runs it again if a rename may have moved the inode between the table
@@ -161,12 +161,12 @@ impl VolumeFs {
     pub fn forget(&self, ino: InodeNumber, n: u64) {
         match self.route(ino) {
             Virtual(tree) => tree.forget(ino),
-            Local if is_local_inode(ino) => self.volume.local().forget(ino, n),
+            Local if is_local_inode(ino) => self.volume.local.forget(ino, n),
             Local | Table => {
                 let mut table = self.volume.lock();
                 // A rename may have moved the file to the other side before the lock was free.
                 if self.is_local(ino) {
-                    self.volume.local().forget(ino, n);
+                    self.volume.local.forget(ino, n);
                 } else {
                     table.forget(ino, n);
                 }
@@ -181,7 +181,7 @@ impl VolumeFs {
     pub fn readlink(&self, ino: InodeNumber) -> FsResult<Vec<u8>> {
         self.with_rerouting(ino, || match self.route(ino) {
             Virtual(tree) => tree.readlink(ino, self.past_guard()),
-            Local => self.volume.local().with_path(ino, |path| {
+            Local => self.volume.local.with_path(ino, |path| {
                 Ok(path.read_link()?.into_os_string().into_vec())
             }),
             Table => self.table_readlink(ino),
@@ -196,7 +196,7 @@ impl VolumeFs {
         let mut entries = match self.route(dir) {
             Virtual(tree) => return tree.list(dir, self.past_guard()),
             Local => Vec::new(),
-            Table => self.table_list(dir)?,
+            Table => self.volume.table.list(self.volume.cx(), dir)?,
         };
         entries.retain(|entry| {
             let name = entry.name.as_bytes();
@@ -215,7 +215,7 @@ impl VolumeFs {
     pub fn parent(&self, dir: InodeNumber) -> FsResult<InodeNumber> {
         match self.route(dir) {
             Virtual(tree) => tree.parent(dir),
-            Local => match self.volume.local().parent_of(dir) {
+            Local => match self.volume.local.parent_of(dir) {
                 Some(LocalParent::Local(parent)) => Ok(parent),
                 Some(LocalParent::Replicated(id)) => {
                     let parent = self.volume.lock().by_id.get(&id).copied();
@@ -223,7 +223,7 @@ impl VolumeFs {
                 }
                 None => Err(VolumeError::Stale),
             },
-            Table => self.table_parent(dir),
+            Table => self.volume.table.parent(dir),
         }
     }
 
@@ -293,7 +293,7 @@ impl VolumeFs {
     /// Returns whether reading or changing a file may block on fetching content from peers.
     #[must_use]
     pub fn may_need_fetch(&self, ino: InodeNumber) -> bool {
-        self.volume.large_files().has_fetcher()
+        self.volume.large.has_fetcher()
             && match self.route(ino) {
                 Virtual(tree) => tree.may_need_fetch(ino),
                 Local => false,
@@ -311,13 +311,13 @@ impl VolumeFs {
             // The journal may hold the creation of the directory above the file.
             Local => self
                 .volume
-                .local()
+                .local
                 .sync_file(ino)
                 .and_then(|()| self.fsync_dir()),
             // Writes with passthrough cannot be refused, so the check follows the sync.
             Table => self
                 .table_fsync(ino)
-                .and_then(|()| self.volume.check_not_sealed()),
+                .and_then(|()| self.volume.write_stops.check_not_sealed()),
         })
     }
 
@@ -330,7 +330,7 @@ impl VolumeFs {
         self.with_rerouting(ino, || match self.route(ino) {
             Virtual(tree) => seek_without_holes(what, at, tree.len(ino, handle)?),
             Local => self.local_seek(ino, what, at),
-            Table => self.table_seek(ino, what, at),
+            Table => self.volume.table.seek(ino, what, at),
         })
     }
 }

@@ -21,6 +21,7 @@ use cellfs_model::merge::visible::{EntryRole, VisibleEntry};
 use cellfs_model::record::change::{MetadataUpdate as Field, PENDING_DOT};
 use cellfs_model::record::model::FileKind;
 use cellfs_programs::saves::{SaveCandidate, SaveStart};
+use cellfs_storage::git::objects::ObjectStore;
 
 use super::owners::changed_id;
 use super::patches::{pending_version, recreation, replace_content, set_fields};
@@ -119,7 +120,7 @@ impl SaveJudge<'_> {
         // rather than a blob id.
         let data = match &n.data {
             InodeContent::Blob { .. } if old.is_dirty => {
-                let bytes = self.volume.read(&n.data, 0, u32::MAX)?;
+                let bytes = self.volume.contents.read(&n.data, 0, u32::MAX)?;
                 InodeContent::Memory(Arc::new(bytes))
             }
             other => other.clone(),
@@ -132,7 +133,7 @@ impl SaveJudge<'_> {
             }
             InodeContent::Overlay(s) => match head_of(table, n, s) {
                 // A container may have no path in the overlay directory, so use the manifest.
-                Some(head) if self.volume.is_stored(&head)? => {
+                Some(head) if self.volume.repo.has(&head)? => {
                     patches.push(open(FileKind::Large, head));
                 }
                 _ => {
@@ -320,7 +321,7 @@ impl SaveJudge<'_> {
                 return Ok(None);
             };
             let i = table.inode(ino)?;
-            let stored = !i.shown.blob.is_null() && self.volume.is_stored(&i.shown.blob)?;
+            let stored = !i.shown.blob.is_null() && self.volume.repo.has(&i.shown.blob)?;
             // A save over the backup makes a later version, even with the same bytes.
             let content_dots =
                 |entry: &VisibleEntry| Vec::from_iter(entry.versions.iter().map(|v| v.content));
@@ -402,7 +403,7 @@ impl SaveJudge<'_> {
         vacated.file.shown.kind == FileKind::File
             && vacated.len <= MERGEABLE_BYTES_MAX
             // Merged text and the content of a running commit are not in the store yet.
-            && self.volume.read(&data, 0, u32::MAX).ok().is_none_or(|bytes| is_text(&bytes))
+            && self.volume.contents.read(&data, 0, u32::MAX).ok().is_none_or(|bytes| is_text(&bytes))
     }
 
     /// Returns whether the file was renamed remotely or has hard links. A file created under the

@@ -57,10 +57,10 @@ impl VolumeFs {
             RenameMode::Replace
         };
 
-        let local = self.volume.local();
+        let local = &self.volume.local;
         for _ in 0..COPY_ATTEMPTS_MAX {
             let file = local.begin_leaving(source)?;
-            let len_max = self.volume.large_files().file_bytes_max();
+            let len_max = self.volume.large.file_bytes_max();
             if file.metadata.len() > len_max {
                 return Err(VolumeError::TooLarge(len_max));
             }
@@ -90,10 +90,10 @@ impl VolumeFs {
     ) -> FsResult<bool> {
         let enter = |content: &InodeContent, index: Option<&IndexSave>| {
             let enter = || self.enter_table(file, content, index, [from, to], mode);
-            self.volume.limits().with_room(enter)
+            self.volume.limits.with_room(enter)
         };
         let Some(mut index) = self.read_index_save(file, [from, to])? else {
-            return enter(&self.volume.copy_local_file(file)?, None);
+            return enter(&self.volume.local_rules.copy_local_file(file)?, None);
         };
 
         let is_saved = mode == RenameMode::Replace
@@ -121,12 +121,12 @@ impl VolumeFs {
         self.refresh_root(&mut table, from.dir)?;
         let hidden = table.inode(from.dir)?.children.get(from.name).copied();
         let now = clock::now_ns();
-        let renamed = self.volume.local().hand_over(file, |handles| {
+        let renamed = self.volume.local.hand_over(file, |handles| {
             let patches = self.add_leaving_inode(&mut table, file, content, from, handles)?;
             let rename = |table: &mut InodeTable| {
                 let op = self.find_operands(table, [from, to], ino, mode, &seen)?;
                 self.check_rename(table, &op, mode)?;
-                self.volume.limits().charge(ino, || content.len())?;
+                self.volume.limits.charge(ino, || content.len())?;
                 self.perform_rename(table, &op, seen, patches, now)
             };
             rename(&mut table).inspect_err(|_| discard_inode(&mut table, ino))
@@ -143,8 +143,8 @@ impl VolumeFs {
         self.names_changed(table, [from, to], notices, now, false);
         // The kernel may cache nothing of an ordered directory.
         if is_ordered {
-            let stale = vec![stale_entry(to), CacheInvalidation::Content { ino }];
-            self.volume.invalidate_mounts(None, stale);
+            let stale = [stale_entry(to), CacheInvalidation::Content { ino }];
+            self.volume.mounts.invalidate(None, &stale);
         }
         Ok(true)
     }
@@ -167,7 +167,7 @@ impl VolumeFs {
         let id = table.allocate_file_id();
         let dir = table.inode(at.dir)?;
         let mut attr = stat.attr;
-        (attr.uid, attr.gid) = self.stored_owner(stat.uid, stat.gid, dir);
+        (attr.uid, attr.gid) = self.owner.stored_owner(stat.uid, stat.gid, dir);
         let mut shown = new_entry(dir, at.name, id, stat.kind, attr);
         // A local file has no ACL, so the directory's default applies now.
         shown.xattrs = acl::inherit(&dir.shown.xattrs, stat.kind, attr.mode, 0).xattrs;

@@ -126,7 +126,7 @@ impl SnapshotDir {
     pub(super) fn new(volume: Arc<Volume>, owner: CallerCredentials) -> Self {
         let n = |n| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
         Self {
-            history: VolumeHistory::new(volume.repo().clone()),
+            history: VolumeHistory::new(volume.repo.clone()),
             volume,
             owner,
             since: clock::now_ns(),
@@ -364,7 +364,7 @@ impl SnapshotDir {
         let n = self.node(ino)?;
         n.require(guard, PastAccess::Read)?;
         let head = data_of(&n).manifest();
-        let hold = head.map(|head| self.volume.hold_content(head));
+        let hold = head.map(|head| self.volume.expiry.hold_content(head));
         // A program sees only the errno, so the log gives the cause.
         let readable = self.volume.check_readable(n.entry.kind, n.entry.blob);
         readable.inspect_err(|error| {
@@ -396,7 +396,7 @@ impl SnapshotDir {
         if ino == CONFLICTS {
             let text = self.table().texts.get(&handle).cloned();
             let data = InodeContent::Memory(text.ok_or(VolumeError::Stale)?);
-            return self.volume.read(&data, at, len);
+            return self.volume.contents.read(&data, at, len);
         }
 
         let n = self.node(ino)?;
@@ -405,8 +405,8 @@ impl SnapshotDir {
         }
         let data = data_of(&n);
         self.volume
-            .large_files()
-            .retry_with_fetch(|| self.volume.read(&data, at, len))
+            .large
+            .retry_with_fetch(|| self.volume.contents.read(&data, at, len))
     }
 
     /// See [`super::VolumeFs::may_need_fetch`].
@@ -415,7 +415,7 @@ impl SnapshotDir {
         let n = self.node(ino).ok().filter(|_| has_bytes);
         n.is_some_and(|n| {
             self.volume
-                .large_files()
+                .large
                 .may_need_fetch(&data_of(&n))
                 .unwrap_or(false)
         })

@@ -151,7 +151,7 @@ impl VolumeFs {
 
         let mut files = Vec::new();
         for (dir, content) in sources {
-            let bytes = self.volume.read(&content, 0, u32::MAX)?;
+            let bytes = self.volume.contents.read(&content, 0, u32::MAX)?;
             files.push(GitAttributesFile {
                 dir: dir.as_bytes().to_vec(),
                 bytes,
@@ -219,7 +219,7 @@ impl VolumeFs {
             self.locate_large_content(sync.ino)?
         };
         for level in levels {
-            self.volume.wait_for_level(file.as_ref(), level, deadline)?;
+            self.volume.levels.wait(file.as_ref(), level, deadline)?;
         }
         let mut table = self.volume.lock();
         for ino in confirmed {
@@ -242,7 +242,7 @@ impl VolumeFs {
             let below = DemandScope::Paths(vec![path.clone()]);
             self.volume.commit(CommitPurpose::Fsync, below)?;
         }
-        let wait = |level: &_| self.volume.wait_for_level(Some(&path), *level, deadline);
+        let wait = |level: &_| self.volume.levels.wait(Some(&path), *level, deadline);
         arrival.levels.iter().try_for_each(wait)
     }
 
@@ -267,7 +267,7 @@ impl VolumeFs {
                 continue;
             };
             let dir = VolumePath::from_names(above);
-            let ids = ViewPathResolver::new(&self.volume, &view).ids_at(&dir)?;
+            let ids = ViewPathResolver::new(&self.volume.store, &view).ids_at(&dir)?;
             let mut found = visible::lookup(records, &view.state, &ids, name)?.filter(is_own);
             if found.is_none() {
                 let entries = visible::list(records, &view.state, &ids)?;

@@ -91,7 +91,7 @@ fn open_volume(dir: &Path, node: u8, start: VolumeStart) -> Arc<Volume> {
 /// Like [`volume`], with a first commit under version 3 of the merge rules.
 fn volume_with_earlier_rules(dir: &Path, node: u8) -> Arc<Volume> {
     let volume = volume(dir, node);
-    let commit = volume.run_on_worker(|worker| {
+    let commit = volume.work.run(|worker| {
         let view = worker.volume.view();
         let mut first = worker.next_commit(&view);
         first.rules = Some(MergeRules::V3);
@@ -204,7 +204,7 @@ fn tree_contents(f: &VolumeFs) -> BTreeMap<String, (FileKind, u32, i64, Vec<u8>)
     let mut queue = vec![(String::new(), ROOT_INO)];
     while let Some((path, dir)) = queue.pop() {
         for e in f.list(dir).unwrap() {
-            let s = f.lookup_entry(dir, &e).unwrap().unwrap();
+            let s = f.lookup(dir, e.name.as_bytes()).unwrap().unwrap();
             let here = format!("{path}/{}", e.name);
             let bytes = match s.kind {
                 FileKind::Dir => {
@@ -223,7 +223,7 @@ fn tree_contents(f: &VolumeFs) -> BTreeMap<String, (FileKind, u32, i64, Vec<u8>)
 fn fsck(v: &Volume) {
     let out = Command::new("git")
         .args(["fsck", "--strict", "--full"])
-        .current_dir(v.repo().path())
+        .current_dir(v.repo.path())
         .output()
         .unwrap();
     assert!(out.status.success(), "{out:?}");
@@ -231,7 +231,7 @@ fn fsck(v: &Volume) {
 
 /// Returns the new large files that have missing chunks.
 fn incomplete_files(v: &Volume) -> Vec<Oid> {
-    let met = v.large_files().take_large_file_changes().unwrap().added;
+    let met = v.large.take_large_file_changes().unwrap().added;
     met.iter()
         .filter(|m| m.is_incomplete)
         .map(|m| m.head)
@@ -242,7 +242,7 @@ fn incomplete_files(v: &Volume) -> Vec<Oid> {
 fn pull(from: &Volume, to: &Volume) {
     pull_records(from, to);
     for head in incomplete_files(to) {
-        for p in to.large_files().missing_chunks(&head, usize::MAX).unwrap() {
+        for p in to.large.missing_chunks(&head, usize::MAX).unwrap() {
             // The source may not have the chunks of a third node's version yet.
             if let Some(bytes) = from.chunks().unwrap().read(&p.chunk.id).unwrap() {
                 to.chunks().unwrap().put(&p.chunk.id, &bytes).unwrap();
@@ -259,15 +259,15 @@ fn pull_records(from: &Volume, to: &Volume) {
     let mut stream = Vec::new();
     send_missing(from, &want, &known, &mut stream);
     if stream.get(8..12) != Some(&[0; 4]) {
-        let came = incoming::receive(to.repo(), stream.as_slice()).unwrap();
-        came.admit(to.repo(), &want, || Ok(())).unwrap();
+        let came = incoming::receive(&to.repo, stream.as_slice()).unwrap();
+        came.admit(&to.repo, &want, || Ok(())).unwrap();
     }
     to.admit(want).unwrap();
 }
 
 /// Writes a pack of what a node with `have` lacks of `want`, and returns the number of objects.
 fn send_missing(from: &Volume, want: &[Oid], have: &HaveSet, to: &mut Vec<u8>) -> u32 {
-    let held = &**from.repo();
+    let held = &*from.repo;
     let missing = exchange::list_missing(held, from.cache(), want, have, &|_| false).unwrap();
     incoming::send_listed(held, &missing.ids, to).unwrap()
 }
@@ -280,9 +280,9 @@ fn admitted_heads_become_durable_without_a_write() {
     put(&fs(&a), "x", "one");
     a.flush_all().unwrap();
     pull(&a, &b);
-    let last = b.journal().last();
+    let last = b.journal.last();
     let began = Instant::now();
-    while !b.journal().is_durable(last) {
+    while !b.journal.is_durable(last) {
         assert!(began.elapsed() < Duration::from_secs(90));
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -376,7 +376,7 @@ fn writes_become_a_valid_git_commit() {
     let commit = v.view().commit.unwrap().to_string();
     let out = Command::new("git")
         .args(["ls-tree", "-r", &commit])
-        .current_dir(v.repo().path())
+        .current_dir(v.repo.path())
         .output()
         .unwrap();
     let text = String::from_utf8(out.stdout).unwrap();
@@ -679,7 +679,7 @@ fn diverged_peer_receives_only_new_objects() {
 
     let sent = |known: &HaveSet| send_missing(&a, &heads(&a), known, &mut Vec::new());
     let known = HaveSet::new(heads(&b), b.view().seen());
-    let new = closure::missing(&**a.repo(), &heads(&a), &both).unwrap();
+    let new = closure::missing(&*a.repo, &heads(&a), &both).unwrap();
     assert_eq!(sent(&known), u32::try_from(new.len()).unwrap());
     // Without the version vector, the whole history is sent.
     assert!(sent(&known.without_seen().unwrap()) > 4 * sent(&known));

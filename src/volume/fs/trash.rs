@@ -20,6 +20,7 @@ use cellfs_model::merge::visible::{EntryRole, VersionRef};
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::{FileKind, Record};
 use cellfs_programs::trash::{is_trash, trash_user};
+use cellfs_storage::git::objects::ObjectStore;
 
 use super::create::new_entry;
 use super::names::created_file_id;
@@ -66,7 +67,7 @@ enum NameIdentity {
 /// Returns whether a directory is a trash, or is inside one.
 fn is_in_trash(table: &InodeTable, dir: InodeNumber) -> bool {
     let place_of = |ino: InodeNumber| table.inodes.get(&ino)?.place.as_ref();
-    let mut places = table.with_ancestors(dir).flat_map(|dir| &dir.place);
+    let mut places = table.inodes.with_ancestors(dir).flat_map(|dir| &dir.place);
     places.any(|(parent, name)| {
         let above = place_of(*parent).map_or(&[][..], |(_, above)| above.as_bytes());
         is_trash(name.as_bytes(), above)
@@ -106,7 +107,7 @@ impl VolumeFs {
             return Ok(());
         }
         let mut table = self.volume.lock();
-        let mut names = table.path_of(at.dir);
+        let mut names = table.inodes.path_of(at.dir);
         names.push(at.name.clone());
         let path = VolumePath::from_names(&names);
         for ino in table.waiting_below(&path) {
@@ -130,7 +131,7 @@ impl VolumeFs {
         // An ordered directory has no concurrent edits, and a protected volume no deletions.
         if crossing == TrashCrossing::Leaving && target.is_some()
             || !matches!(table.lease_of(at.dir), Ok(None))
-            || self.volume.limits().current().is_protected
+            || self.volume.limits.current().is_protected
         {
             return;
         }
@@ -253,7 +254,7 @@ impl VolumeFs {
         if !inode.kind.has_bytes() {
             return Ok(blob.is_null());
         }
-        Ok(table.view.stage.staged(&blob).is_some() || self.volume.is_stored(&blob)?)
+        Ok(table.view.stage.staged(&blob).is_some() || self.volume.repo.has(&blob)?)
     }
 
     /// Returns the records of a file and of its hard links, if they are committed and in no conflict.
@@ -373,7 +374,7 @@ impl VolumeFs {
         for (name, identity) in changed {
             show_in_new_place(table, name, identity, since)?;
         }
-        if let Err(error) = self.volume.local().follow_directories(&new_dirs) {
+        if let Err(error) = self.volume.local.follow_directories(&new_dirs) {
             tracing::warn!(%error, "cannot move local entries with their directory");
         }
         Ok(())
@@ -387,10 +388,11 @@ impl VolumeFs {
             return Ok(None);
         };
         let name = EntryName::new(name)?;
-        let is_ignored = self.volume.ignores(dir, &name, EntryClass::Directory);
+        let rules = &self.volume.local_rules;
+        let is_ignored = rules.ignores(dir, &name, EntryClass::Directory);
         if is_ignored.unwrap_or(true)
             || self.is_ordered(dir)
-            || self.volume.limits().current().is_protected
+            || self.volume.limits.current().is_protected
         {
             return Ok(None);
         }
@@ -442,7 +444,7 @@ impl VolumeFs {
         table.inode_mut(ROOT_INO)?.subdirs.adjust(1);
         self.finish_change(table, [stale_entry(FolderName::new(ROOT_INO, &name))]);
         let listing = CacheInvalidation::Content { ino: ROOT_INO };
-        self.volume.invalidate_mounts(None, vec![listing]);
+        self.volume.mounts.invalidate(None, &[listing]);
         Ok(())
     }
 }

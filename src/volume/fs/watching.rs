@@ -25,7 +25,7 @@ impl VolumeFs {
     pub fn find_current_path(&self, ino: InodeNumber) -> Vec<EntryName> {
         let table = self.volume.lock();
         let id = match table.inodes.get(&ino) {
-            Some(inode) if inode.place.is_some() => return table.path_of(ino),
+            Some(inode) if inode.place.is_some() => return table.inodes.path_of(ino),
             Some(inode) if !inode.removed => inode.id(),
             _ => return Vec::new(),
         };
@@ -91,7 +91,7 @@ impl VolumeFs {
     /// writes or is the only reader. Returns whether the kernel's size and pages may be outdated.
     #[must_use]
     pub fn reveal_growth(&self, ino: InodeNumber, write: bool) -> bool {
-        let holds = self.volume.size_holds();
+        let holds = &self.volume.size_holds;
         let is_alone = || self.test_inode(ino, |i| i.opens == 1);
         holds.reveal(self.mount, ino, 0)
             && (write || is_alone())
@@ -107,7 +107,7 @@ impl VolumeFs {
         before: Option<InodeNumber>,
         after: Option<InodeNumber>,
     ) -> Option<CacheInvalidation> {
-        if !self.volume.has_several_mounts() {
+        if self.volume.mounts.count() <= 1 {
             return None;
         }
         let shown = |ino: Option<InodeNumber>| Some(&table.inodes.get(&ino?)?.shown);

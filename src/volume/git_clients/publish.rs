@@ -45,7 +45,7 @@ impl VolumeWorker<'_> {
         let Some(commit) = view.commit else {
             return Ok(PublishOutcome::Final(None));
         };
-        if !v.repo().has(&commit)? {
+        if !v.repo.has(&commit)? {
             let recent = self
                 .last_checkpoint
                 .is_some_and(|t| t.elapsed() < CHECKPOINT_INTERVAL);
@@ -116,7 +116,7 @@ impl VolumeWorker<'_> {
         let Some(content) = view.commit else {
             return Ok(PublishOutcome::Final(None));
         };
-        let (commit, is_final) = if volume.repo().has(&content)? {
+        let (commit, is_final) = if volume.repo.has(&content)? {
             let is_final = volume.export.refresh_message(&view, content)?.is_none();
             (Some(volume.export.commit(content)?), is_final)
         } else {

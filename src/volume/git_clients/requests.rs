@@ -63,7 +63,10 @@ impl Volume {
         let mut served: Option<Vec<Oid>> = None;
         loop {
             self.export.catch_up()?;
-            match self.run_on_worker(move |worker| attempt(worker, served.as_deref()))?? {
+            match self
+                .work
+                .run(move |worker| attempt(worker, served.as_deref()))??
+            {
                 PublishOutcome::Final(commit) => return Ok((commit, true)),
                 PublishOutcome::Provisional(commit) => return Ok((commit, false)),
                 PublishOutcome::AskMembers(ids) => served = Some(self.export.ask_members(&ids)),
@@ -100,7 +103,7 @@ impl Volume {
     /// # Errors
     /// If the store or the journal fails.
     pub fn advertise_for_push(&self) -> VolumeResult<PushAdvertisement> {
-        self.run_on_worker(|worker| worker.push_session().advertise())?
+        self.work.run(|worker| worker.push_session().advertise())?
     }
 
     /// Notes that a client with write access is receiving a pack.
@@ -108,7 +111,8 @@ impl Volume {
     /// # Errors
     /// If the store fails.
     pub fn note_fetch(&self, fetch: FetchReport) -> VolumeResult<()> {
-        self.run_on_worker(move |worker| worker.push_session().note_fetch(&fetch))?
+        self.work
+            .run(move |worker| worker.push_session().note_fetch(&fetch))?
     }
 
     /// Applies the ref updates of a git push. The pushed objects must be durable in the repository.
@@ -126,23 +130,23 @@ impl Volume {
         self.export.catch_up()?;
         self.pushes.check_replicable(&updates)?;
         // Only the default branch counts, but other branches must not bring more than fits either.
-        if self.limits().current().quota.is_some() {
-            self.limits()
+        if self.limits.current().quota.is_some() {
+            self.limits
                 .reserve(self.pushes.measure_other_branches(&updates)?)?;
         }
 
-        let verdicts = self.ordered().commit_anywhere(move |worker| {
+        let verdicts = self.ordered.commit_anywhere(move |worker| {
             let _timer = OperationTimer::start(OperationLabel::Volume("push"));
             let volume = worker.volume;
-            if volume.limits().current().is_protected
+            if volume.limits.current().is_protected
                 && let Some(name) = volume.pushes.find_rewritten_ref(&updates)?
             {
-                volume.limits().require_unprotected(name)?;
+                volume.limits.require_unprotected(name)?;
             }
             worker.push_session().push(&updates, atomic)
         })?;
         // The pusher may look at the folder as soon as git returns.
-        self.wait_for_invalidations();
+        self.mounts.wait_until_applied();
         Ok(verdicts)
     }
 
@@ -155,9 +159,9 @@ impl Volume {
         // The history of the previous default becomes visible, so it must leak no ignored file.
         self.publish_main()?;
         let verdict = self
-            .ordered()
+            .ordered
             .commit_anywhere(move |worker| worker.push_session().switch_default(&branch));
-        self.wait_for_invalidations();
+        self.mounts.wait_until_applied();
         verdict
     }
 
@@ -177,7 +181,7 @@ impl Volume {
     pub fn promote_pointers_in_folder(&self) -> VolumeResult<()> {
         let before = self.view();
         let mut files = self.pointer_files(&before)?;
-        self.ordered().commit_anywhere(move |worker| {
+        self.ordered.commit_anywhere(move |worker| {
             worker.commit_closed()?;
             let v = worker.volume;
             let mut changed = HashSet::new();
@@ -188,7 +192,7 @@ impl Volume {
             files.retain(|file| !changed.contains(&file.id));
             worker.promote_files(&files)
         })?;
-        self.wait_for_invalidations();
+        self.mounts.wait_until_applied();
         Ok(())
     }
 
@@ -222,7 +226,7 @@ impl Volume {
         if !self.pushes.load_history_of(commit)? {
             return Ok(UpstreamRelation::Unknown);
         }
-        self.run_on_worker(move |worker| {
+        self.work.run(move |worker| {
             let relation = worker.push_session().relation_to(commit)?;
             if !matches!(relation, UpstreamRelation::Ahead(_)) || !worker.may_commit() {
                 return Ok(relation);
@@ -251,7 +255,8 @@ impl Volume {
         {
             return Ok(None);
         }
-        self.run_on_worker(move |worker| worker.push_session().find_rewrite(seen, tip, sent))?
+        self.work
+            .run(move |worker| worker.push_session().find_rewrite(seen, tip, sent))?
     }
 }
 
@@ -266,7 +271,7 @@ impl VolumeWorker<'_> {
         let done = self.commit_changes(None, |_, stage, _| {
             let mut changes = Vec::new();
             for PointerFile { id, dot, blob } in files {
-                if let Some(head) = v.large_files().resolve_lfs_pointer(stage, blob)? {
+                if let Some(head) = v.large.resolve_lfs_pointer(stage, blob)? {
                     changes.push(RecordChange::Write {
                         id: *id,
                         base: vec![*dot],

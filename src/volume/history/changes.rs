@@ -1,4 +1,4 @@
-//! Lists the commits and the paths by which two states of a volume differ, for events.
+//! Lists the commits and the paths by which two states of a volume differ, and follows moved directories.
 //!
 //! Invariant: results depend only on the commits. Threads: any; nothing waits for the worker.
 
@@ -8,16 +8,19 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use cellfs_base::id::{FileId, NodeId, Oid};
 use cellfs_base::path::VolumePath;
 use cellfs_base::ref_name;
+use cellfs_commits::chain::CommitStorage;
+use cellfs_commits::store::VolumeStore;
 use cellfs_commits::view::View;
 use cellfs_model::merge::diff;
+use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::visible::{self, EntryRole, VisibleEntry};
 use cellfs_model::record::commit::{self, has_seen, join_seen};
 use cellfs_model::record::git_commit;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::git::objects::{LayeredStore, ObjectStore};
 
-use super::paths::ViewPathResolver;
-use crate::{Volume, VolumeError, VolumeResult};
+use super::paths::{ViewPathResolver, names_from_root, place_in_state};
+use crate::{VolumeError, VolumeResult};
 
 /// A comparison stops after this many directories, or this many paths in moved directories.
 const COMPARED_MAX: usize = 10_000;
@@ -67,7 +70,11 @@ pub struct ViewComparison {
 /// The entries of each path in the old and in the new state.
 type EntryPairs = BTreeMap<VolumePath, [Option<VisibleEntry>; 2]>;
 
-impl Volume {
+/// Answers questions about the stored commits and views.
+#[derive(Clone, Copy, Debug)]
+pub struct HistoryReader<'a>(pub(crate) &'a VolumeStore);
+
+impl HistoryReader<'_> {
     /// Lists the commits that `view` has beyond the heads `known`, parents first. Returns `None`
     /// if there are more than `count_max`, or if a cut hides some.
     ///
@@ -82,8 +89,8 @@ impl Volume {
         let mut vectors = Vec::new();
         for id in known {
             // A volume that was restored from a backup lacks later heads.
-            if self.repo.has(id)? {
-                vectors.push(commit::decode(&*self.repo, id)?.head.seen);
+            if self.0.repo.has(id)? {
+                vectors.push(commit::decode(&*self.0.repo, id)?.head.seen);
             }
         }
 
@@ -95,7 +102,7 @@ impl Volume {
             if !visited.insert(id) {
                 continue;
             }
-            let commit = commit::decode(&*self.repo, &id)?;
+            let commit = commit::decode(&*self.0.repo, &id)?;
             if !has_seen(&seen, commit.head.stamp.dot()) {
                 if commit.lacks_parents() {
                     return Ok(None);
@@ -117,18 +124,11 @@ impl Volume {
     /// # Errors
     /// Fails if the journal cannot be synced.
     pub fn sync_heads(&self, view: &View) -> VolumeResult<()> {
-        if view.heads.iter().any(|head| head.node != self.node()) {
-            self.journal.sync(self.journal.last())?;
+        let own = self.0.author.node;
+        if view.heads.iter().any(|head| head.node != own) {
+            self.0.sync(self.0.last())?;
         }
         Ok(())
-    }
-
-    /// Derives the view of earlier heads.
-    ///
-    /// # Errors
-    /// Fails if an object is missing.
-    pub fn view_of(&self, heads: &[Oid]) -> VolumeResult<View> {
-        self.store.view_of(heads)
     }
 
     /// Describes the latest commit that changed anything in a view. `None` for an empty view.
@@ -139,10 +139,10 @@ impl Volume {
         let Some(latest) = view.heads.iter().max_by_key(|head| head.stamp) else {
             return Ok(None);
         };
-        let mut commit = commit::decode(&*self.repo, &latest.id)?;
+        let mut commit = commit::decode(&*self.0.repo, &latest.id)?;
         let content = loop {
             let parents = commit.frontier.iter();
-            let parents = parents.map(|id| commit::decode(&*self.repo, id));
+            let parents = parents.map(|id| commit::decode(&*self.0.repo, id));
             let parents: Vec<_> = parents.collect::<Result<_, _>>()?;
             let mut alike = parents.into_iter();
             match alike.find(|parent| parent.head.content == commit.head.content) {
@@ -152,7 +152,7 @@ impl Volume {
             }
         };
         let author = |id| -> VolumeResult<String> {
-            let line = git_commit::read(&*self.repo, &id)?.author;
+            let line = git_commit::read(&*self.0.repo, &id)?.author;
             let name = line.split(|byte| *byte == b'<').next().unwrap_or_default();
             let name = String::from_utf8_lossy(name.trim_ascii());
             Ok(name.chars().take(200).collect())
@@ -161,7 +161,7 @@ impl Volume {
             id: content.unwrap_or(commit.id),
             node: commit.head.node,
             author: content.map(author).transpose()?,
-            time: self.commit_times().time_of(commit.head.stamp).ms / 1000,
+            time: self.0.commit_times().time_of(commit.head.stamp).ms / 1000,
         }))
     }
 
@@ -173,8 +173,8 @@ impl Volume {
         if old.state.refs == new.state.refs {
             return Ok(BTreeSet::new());
         }
-        let before = old.state.refs(self.source(old))?.0;
-        let after = new.state.refs(self.source(new))?.0;
+        let before = old.state.refs(self.0.source(old))?.0;
+        let after = new.state.refs(self.0.source(new))?.0;
         let names = before.keys().chain(after.keys());
         let changed = names.filter(|name| before.get(*name) != after.get(*name));
         let visible = changed.filter(|name| !ref_name::is_internal(name));
@@ -193,7 +193,7 @@ impl Volume {
         below: &VolumePath,
     ) -> VolumeResult<ViewComparison> {
         let scope = RefCell::new(ComparisonScope {
-            resolvers: [old, new].map(|view| ViewPathResolver::new(self, view)),
+            resolvers: [old, new].map(|view| ViewPathResolver::new(self.0, view)),
             below,
             verdicts: HashMap::new(),
             accepted: 0,
@@ -201,7 +201,7 @@ impl Volume {
             failure: None,
         });
         let both = LayeredStore::new(old.stage.clone(), new.stage.clone());
-        let src = self.store.source_of(&both);
+        let src = self.0.source_of(&both);
         let accepts = |dir| scope.borrow_mut().accepts(dir);
         let names = diff::diff(src, &old.state, &new.state, &accepts)?.names;
         let mut scope = scope.into_inner();
@@ -256,6 +256,43 @@ impl Volume {
             differences: wanted.collect(),
             is_complete: scope.is_complete,
         })
+    }
+
+    /// Returns an id of the directory at a path, for [`Self::follow_directory`].
+    ///
+    /// # Errors
+    /// Fails if the view cannot be read.
+    pub fn find_directory(&self, path: &VolumePath) -> VolumeResult<Option<FileId>> {
+        let view = self.0.view();
+        let at = IntentContext {
+            src: self.0.source(&view),
+            state: &view.state,
+        };
+        Ok(at.directory_ids(&path.names())?.first().copied())
+    }
+
+    /// Returns where the directory is that was at `path`. If it is gone, a later one at that path takes its place.
+    ///
+    /// # Errors
+    /// Fails if the view cannot be read.
+    pub fn follow_directory(
+        &self,
+        id: FileId,
+        path: &VolumePath,
+    ) -> VolumeResult<Option<VolumePath>> {
+        let view = self.0.view();
+        let at = IntentContext {
+            src: self.0.source(&view),
+            state: &view.state,
+        };
+        let present = at.directory_ids(&path.names())?;
+        if !present.contains(&id)
+            && let Some(names) = names_from_root(id, |id| place_in_state(at.src, at.state, id))?
+            && at.directory_ids(&names)?.contains(&id)
+        {
+            return Ok(Some(VolumePath::from_names(&names)));
+        }
+        Ok((!present.is_empty()).then(|| path.clone()))
     }
 }
 

@@ -205,7 +205,7 @@ pub fn list_edited_levels(
 ) -> VolumeResult<Vec<WriteWithLevel>> {
     let mut old_levels = ViewLevels::new(before);
     let mut levels = ViewLevels::new(after);
-    let mut paths = ViewPathResolver::new(volume, after);
+    let mut paths = ViewPathResolver::new(&volume.store, after);
     let mut writes = Vec::new();
     for edit in edits {
         match edit {
@@ -320,7 +320,7 @@ fn is_written_beside_push(
         return Ok(false);
     };
     let mut writers = Vec::new();
-    for id in ViewPathResolver::new(volume, after).ids_at(path)? {
+    for id in ViewPathResolver::new(&volume.store, after).ids_at(path)? {
         if let Some(record) = after.state.record(volume.store.source(after), id)? {
             writers.extend(record.all_versions().map(|version| version.stamp.dot()));
         }

@@ -11,7 +11,6 @@ use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_commits::store::VolumeStore;
 use cellfs_commits::view::View;
-use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge_drivers::attributes;
 use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::{FileKind, Record};
@@ -19,7 +18,7 @@ use cellfs_model::record::state::RecordState;
 use cellfs_model::record::{RecordResult, RecordStore};
 
 use super::attribute_files::AttributeFileFinder;
-use crate::{Volume, VolumeResult};
+use crate::VolumeResult;
 pub(crate) use cellfs_commits::view::manifest_heads;
 
 /// Files nested deeper than this limit are treated as having no path.
@@ -37,9 +36,9 @@ pub struct ViewPathResolver<'a> {
 impl<'a> ViewPathResolver<'a> {
     /// Creates a resolver for `view`.
     #[must_use]
-    pub fn new(volume: &'a Volume, view: &'a View) -> Self {
+    pub fn new(store: &'a VolumeStore, view: &'a View) -> Self {
         Self {
-            store: &volume.store,
+            store,
             view,
             dirs: HashMap::from([(FileId::ROOT, Some(Arc::default()))]),
             files: AttributeFileFinder::new(|_| true),
@@ -331,45 +330,6 @@ pub(crate) fn path_in_state(
 ) -> RecordResult<Option<Vec<u8>>> {
     let names = names_from_root(id, |id| place_in_state(src, state, id))?;
     Ok(names.map(|names| VolumePath::from_names(&names).as_bytes().to_vec()))
-}
-
-impl Volume {
-    /// Returns an id of the directory at a path, for [`Self::follow_directory`].
-    ///
-    /// # Errors
-    /// Fails if the view cannot be read.
-    pub fn find_directory(&self, path: &VolumePath) -> VolumeResult<Option<FileId>> {
-        let view = self.view();
-        let at = IntentContext {
-            src: self.source(&view),
-            state: &view.state,
-        };
-        Ok(at.directory_ids(&path.names())?.first().copied())
-    }
-
-    /// Returns where the directory is that was at `path`. If it is gone, a later one at that path takes its place.
-    ///
-    /// # Errors
-    /// Fails if the view cannot be read.
-    pub fn follow_directory(
-        &self,
-        id: FileId,
-        path: &VolumePath,
-    ) -> VolumeResult<Option<VolumePath>> {
-        let view = self.view();
-        let at = IntentContext {
-            src: self.source(&view),
-            state: &view.state,
-        };
-        let present = at.directory_ids(&path.names())?;
-        if !present.contains(&id)
-            && let Some(names) = names_from_root(id, |id| place_in_state(at.src, at.state, id))?
-            && at.directory_ids(&names)?.contains(&id)
-        {
-            return Ok(Some(VolumePath::from_names(&names)));
-        }
-        Ok((!present.is_empty()).then(|| path.clone()))
-    }
 }
 
 /// A large file at a path.

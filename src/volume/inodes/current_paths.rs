@@ -23,7 +23,8 @@ impl InodeTable {
             return Ok(Vec::new());
         }
         if !inode.has_other_names() && self.is_path_current(inode.ino) {
-            return Ok(vec![VolumePath::from_names(&self.path_of(inode.ino))]);
+            let names = self.inodes.path_of(inode.ino);
+            return Ok(vec![VolumePath::from_names(&names)]);
         }
 
         let cache = TrieCache::default();
@@ -55,7 +56,7 @@ impl InodeTable {
 
     /// Returns whether the places of an inode and of all above it lead to the root, and agree with the view.
     fn is_path_current(&self, ino: InodeNumber) -> bool {
-        let mut inodes = self.with_ancestors(ino);
+        let mut inodes = self.inodes.with_ancestors(ino);
         let end = inodes.find(|inode| inode.place.is_none() || self.has_stale_place(inode));
         end.is_some_and(|inode| inode.ino == ROOT_INO)
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
+use cellfs_base::path::VolumePath;
 use cellfs_base::stamp::Dot;
 use cellfs_commits::journal::JournalPatch;
 use cellfs_model::merge::visible::{EntryRole, VersionRef, VisibleEntry};
@@ -18,6 +19,9 @@ pub use cellfs_base::id::InodeNumber;
 
 /// The root directory's number, fixed by FUSE.
 pub const ROOT_INO: InodeNumber = 1;
+
+/// Ends a walk to the root, should the places of the inodes ever form a cycle.
+const DEPTH_MAX: usize = 4096;
 
 /// Times and permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -495,6 +499,67 @@ impl InodeMap {
     /// Iterates over the inodes in arbitrary order.
     pub fn values(&self) -> impl Iterator<Item = &VolumeInode> {
         self.by_number.values().map(|i| &**i)
+    }
+
+    /// Iterates over an inode and the directories above its primary name, up to the root.
+    pub(crate) fn with_ancestors(&self, ino: InodeNumber) -> impl Iterator<Item = &VolumeInode> {
+        let parent = |inode: &&VolumeInode| self.get(&inode.place.as_ref()?.0);
+        std::iter::successors(self.get(&ino), parent).take(DEPTH_MAX)
+    }
+
+    /// Returns the overlay file of an inode, if it has one.
+    pub(crate) fn overlay_of(&self, ino: InodeNumber) -> Option<&Arc<OverlayFile>> {
+        self.get(&ino)?.data.overlay()
+    }
+
+    /// Removes a directory's cached entry if the entry refers to inode `to`.
+    pub(crate) fn remove_child(&mut self, dir: InodeNumber, name: &EntryName, to: InodeNumber) {
+        if let Some(d) = self.get_mut(&dir)
+            && matches!(d.children.get(name), Some(ChildEntry::Bound { ino, .. }) if *ino == to)
+        {
+            d.children.remove(name);
+        }
+    }
+
+    /// Returns an inode's path from the root, for messages. The path of an unlinked inode is empty.
+    #[must_use]
+    pub fn path_of(&self, ino: InodeNumber) -> Vec<EntryName> {
+        let mut out = Vec::new();
+        let mut at = ino;
+        while let Some((dir, name)) = self.get(&at).and_then(|i| i.place.clone()) {
+            out.push(name);
+            at = dir;
+            if out.len() > 4096 {
+                break;
+            }
+        }
+        out.reverse();
+        out
+    }
+
+    /// Returns the inode that the table has at a name, without consulting the view.
+    #[must_use]
+    pub fn bound_inode(&self, dir: InodeNumber, name: &EntryName) -> Option<InodeNumber> {
+        match self.get(&dir)?.children.get(name)? {
+            ChildEntry::Bound { ino, .. } => Some(*ino),
+            ChildEntry::Absent { .. } => None,
+        }
+    }
+
+    /// Returns the path of an inode, unless the inode or an ancestor has lost its name.
+    pub(crate) fn path_in_folder(&self, ino: InodeNumber) -> Option<VolumePath> {
+        let names = self.path_of(ino);
+        let mut at = ino;
+        for _ in &names {
+            at = self.get(&at)?.place.as_ref()?.0;
+        }
+        (at == ROOT_INO).then(|| VolumePath::from_names(&names))
+    }
+
+    /// Returns whether a program can write to an inode, through a handle or a mapping.
+    pub(crate) fn is_open_for_writing(&self, ino: InodeNumber) -> bool {
+        let inode = self.get(&ino);
+        inode.is_some_and(|inode| inode.writers > 0 || inode.is_write_passthrough())
     }
 }
 

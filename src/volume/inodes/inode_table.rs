@@ -13,6 +13,7 @@ use std::time::Instant;
 use cellfs_base::id::{FileId, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::stamp::Dot;
+use cellfs_commits::store::VolumeStore;
 use cellfs_commits::view::View;
 use cellfs_model::merge::visible::{EntryRole, VisibleEntry, default_mode};
 use cellfs_model::record::cache::TrieCache;
@@ -27,7 +28,6 @@ use super::hold_table::HoldTable;
 use super::inode::{ChildEntry, InodeContent, InodeMap, InodeNumber, ROOT_INO, VolumeInode};
 use super::late_commits::LateCommits;
 use super::name_change::NameChange;
-use super::overlay_file::OverlayFile;
 use super::uncommitted::{PendingName, UncommittedWrites};
 use super::vacated::{RecentNames, VacatedName, VacatedPath};
 use crate::error::VolumeError;
@@ -41,6 +41,15 @@ pub struct LookupContext<'a> {
     pub repo: &'a BareRepo,
     /// Decoded records.
     pub cache: &'a TrieCache,
+}
+
+impl<'a> LookupContext<'a> {
+    pub(crate) fn of(store: &'a VolumeStore) -> Self {
+        Self {
+            repo: &store.repo,
+            cache: &store.cache,
+        }
+    }
 }
 
 /// A kernel cache entry that must be invalidated.
@@ -149,9 +158,6 @@ pub struct InodeTable {
 /// Start of the sequentially allocated inode numbers. Lower numbers are hashes.
 pub(crate) const FIRST_FRESH: InodeNumber = 1 << 63;
 
-/// Ends a walk to the root, should the places of the inodes ever form a cycle.
-const DEPTH_MAX: usize = 4096;
-
 impl InodeTable {
     /// Creates a table with only the root inode.
     #[must_use]
@@ -189,12 +195,6 @@ impl InodeTable {
         table.inodes.insert(ROOT_INO, root_inode());
         table.by_id.insert(FileId::ROOT, ROOT_INO);
         table
-    }
-
-    /// Iterates over an inode and the directories above its primary name, up to the root.
-    pub(crate) fn with_ancestors(&self, ino: InodeNumber) -> impl Iterator<Item = &VolumeInode> {
-        let parent = |inode: &&VolumeInode| self.inodes.get(&inode.place.as_ref()?.0);
-        std::iter::successors(self.inodes.get(&ino), parent).take(DEPTH_MAX)
     }
 
     /// Iterates over the inodes with content that no commit has taken.
@@ -273,11 +273,6 @@ impl InodeTable {
     /// Fails with `ESTALE` if the inode does not exist.
     pub fn inode_mut(&mut self, ino: InodeNumber) -> Result<&mut VolumeInode, VolumeError> {
         self.inodes.get_mut(&ino).ok_or(VolumeError::Stale)
-    }
-
-    /// Returns the overlay file of an inode, if it has one.
-    pub(crate) fn overlay_of(&self, ino: InodeNumber) -> Option<&Arc<OverlayFile>> {
-        self.inodes.get(&ino)?.data.overlay()
     }
 
     /// Marks a name as differing from the view since a journal entry.
@@ -368,23 +363,14 @@ impl InodeTable {
             self.note_forgotten_arrival(&gone);
             self.ordered.revoked.remove(&at);
             for o in &gone.other_names {
-                self.remove_child(o.dir, &o.name, at);
+                self.inodes.remove_child(o.dir, &o.name, at);
                 self.drop_if_idle(o.dir);
             }
             let Some((dir, name)) = gone.place else {
                 return;
             };
-            self.remove_child(dir, &name, at);
+            self.inodes.remove_child(dir, &name, at);
             at = dir;
-        }
-    }
-
-    /// Removes a directory's cached entry if the entry refers to inode `to`.
-    pub(crate) fn remove_child(&mut self, dir: InodeNumber, name: &EntryName, to: InodeNumber) {
-        if let Some(d) = self.inodes.get_mut(&dir)
-            && matches!(d.children.get(name), Some(ChildEntry::Bound { ino, .. }) if *ino == to)
-        {
-            d.children.remove(name);
         }
     }
 
@@ -475,7 +461,8 @@ impl InodeTable {
 
         if i.kind == FileKind::Dir {
             let id = i.id();
-            let ancestors = self.with_ancestors(dir).map(VolumeInode::id).collect();
+            let above = self.inodes.with_ancestors(dir);
+            let ancestors = above.map(VolumeInode::id).collect();
             self.uncommitted.note_directory_move(id, ancestors);
         }
         self.uncommitted.touch(ino);

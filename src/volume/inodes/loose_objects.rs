@@ -62,7 +62,7 @@ impl LooseObjectBatch {
 impl InodeTable {
     /// Returns the control directory among whose loose objects an inode is.
     fn directory_above_objects(&self, inode: &VolumeInode) -> Option<InodeNumber> {
-        let dirs = self.with_ancestors(inode.ino);
+        let dirs = self.inodes.with_ancestors(inode.ino);
         let dirs = dirs.skip(usize::from(inode.kind != FileKind::Dir));
         directory_above_objects(dirs.filter_map(|dir| dir.place.as_ref()))
     }
@@ -114,7 +114,7 @@ impl InodeTable {
             .chain(self.dirty_inodes());
         let mut above_others = changed
             .filter(|inode| !is_object(inode))
-            .flat_map(|inode| self.with_ancestors(inode.ino));
+            .flat_map(|inode| self.inodes.with_ancestors(inode.ino));
         let is_relied_on = above_others.any(|dir| batch.control_dirs.contains(&dir.ino));
         (bytes < BATCH_BYTES && !is_relied_on).then_some(&batch.files)
     }

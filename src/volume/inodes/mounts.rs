@@ -67,7 +67,7 @@ fn to_plain(notice: &CacheInvalidation) -> Option<CacheInvalidation> {
 
 /// See the module documentation.
 #[derive(Default)]
-pub(crate) struct MountRegistry {
+pub struct MountRegistry {
     invalidators: RwLock<BTreeMap<MountId, Arc<dyn CacheInvalidator>>>,
     /// During a restart in place, the invalidations for the mounts that this process has yet to take over.
     backlog: Mutex<Option<Vec<CacheInvalidation>>>,
@@ -83,7 +83,8 @@ impl std::fmt::Debug for MountRegistry {
 }
 
 impl MountRegistry {
-    pub(crate) fn add(&self, mount: MountId, invalidator: Arc<dyn CacheInvalidator>) {
+    /// Registers a mount for cache invalidations.
+    pub fn add(&self, mount: MountId, invalidator: Arc<dyn CacheInvalidator>) {
         write_lock(&self.invalidators).insert(mount, invalidator.clone());
         let missed = lock(&self.backlog).clone();
         if let Some(missed) = missed {
@@ -107,11 +108,13 @@ impl MountRegistry {
         *lock(&self.backlog) = None;
     }
 
-    pub(crate) fn remove(&self, mount: MountId) {
+    /// Unregisters a mount.
+    pub fn remove(&self, mount: MountId) {
         write_lock(&self.invalidators).remove(&mount);
     }
 
-    pub(crate) fn count(&self) -> usize {
+    /// Returns the number of folders that show the volume on this node.
+    pub fn count(&self) -> usize {
         read_lock(&self.invalidators).len()
     }
 
@@ -151,7 +154,8 @@ impl MountRegistry {
         }
     }
 
-    pub(crate) fn add_close_source(&self, source: Weak<dyn CloseSource>) {
+    /// Registers a mount for as long as it exists. A detached mount can still have open files.
+    pub fn add_close_source(&self, source: Weak<dyn CloseSource>) {
         let mut sources = lock(&self.close_sources);
         sources.retain(|source| source.strong_count() > 0);
         sources.push(source);

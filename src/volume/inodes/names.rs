@@ -103,22 +103,6 @@ impl InodeTable {
         Ok(())
     }
 
-    /// Returns an inode's path from the root, for messages. The path of an unlinked inode is empty.
-    #[must_use]
-    pub fn path_of(&self, ino: InodeNumber) -> Vec<EntryName> {
-        let mut out = Vec::new();
-        let mut at = ino;
-        while let Some((dir, name)) = self.inodes.get(&at).and_then(|i| i.place.clone()) {
-            out.push(name);
-            at = dir;
-            if out.len() > 4096 {
-                break;
-            }
-        }
-        out.reverse();
-        out
-    }
-
     /// Lists a directory, sorted by name.
     ///
     /// # Errors
@@ -467,7 +451,8 @@ impl InodeTable {
             return;
         }
         // Below a directory that has lost its name, there may be a second inode for a directory that the folder shows.
-        let is_shown = |ino| self.with_ancestors(ino).any(|top| top.ino == ROOT_INO);
+        let is_root = |top: &VolumeInode| top.ino == ROOT_INO;
+        let is_shown = |ino| self.inodes.with_ancestors(ino).any(is_root);
         if is_shown(ino) || !follower.is_some_and(is_shown) {
             self.by_id.extend(entry.dirs.iter().map(|id| (*id, ino)));
             self.outdated_dirs.push(ino);

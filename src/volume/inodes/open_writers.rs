@@ -68,17 +68,11 @@ impl InodeTable {
             .map_or(true, |paths| paths.iter().any(is_data))
     }
 
-    /// Returns whether a program can write to an inode, through a handle or a mapping.
-    pub(crate) fn is_open_for_writing(&self, ino: InodeNumber) -> bool {
-        let inode = self.inodes.get(&ino);
-        inode.is_some_and(|inode| inode.writers > 0 || inode.is_write_passthrough())
-    }
-
     /// Forgets the kept lock files that programs have closed. Returns whether there were any, which can now follow the view.
     pub(crate) fn release_kept_locks(&mut self) -> bool {
         let mut kept = std::mem::take(&mut self.open_writers.kept_locks);
         let count = kept.len();
-        kept.retain(|ino| self.is_open_for_writing(*ino));
+        kept.retain(|ino| self.inodes.is_open_for_writing(*ino));
         self.open_writers.kept_locks = kept;
         self.open_writers.kept_locks.len() < count
     }

@@ -7,13 +7,12 @@ use std::sync::Arc;
 
 use cellfs_base::id::{FileId, LeaseId};
 use cellfs_base::name::EntryName;
-use cellfs_base::path::VolumePath;
 use cellfs_commits::view::View;
 use cellfs_model::lease::{LeaseRefusal, OrderedDirectory};
 use cellfs_model::record::model::FileKind;
 
 use crate::error::VolumeError;
-use crate::inodes::inode::{InodeNumber, ROOT_INO, VolumeInode};
+use crate::inodes::inode::{InodeNumber, VolumeInode};
 use crate::inodes::inode_table::InodeTable;
 
 pub mod board;
@@ -62,7 +61,7 @@ impl InodeTable {
         if inherited.is_some() || kind != FileKind::Dir || self.ordered.directories.is_empty() {
             return inherited;
         }
-        let path = self.path_in_folder(dir)?.join(name);
+        let path = self.inodes.path_in_folder(dir)?.join(name);
         let found = self
             .ordered
             .directories
@@ -76,20 +75,10 @@ impl InodeTable {
         if self.ordered.directories.is_empty() {
             return None;
         }
-        let path = self.path_in_folder(dir)?.join(name);
+        let path = self.inodes.path_in_folder(dir)?.join(name);
         let mut directories = self.ordered.directories.iter();
         let found = directories.find(|directory| directory.path.starts_with(&path));
         found.map(|directory| directory.lease)
-    }
-
-    /// Returns the path of an inode, unless the inode or an ancestor has lost its name.
-    pub(crate) fn path_in_folder(&self, ino: InodeNumber) -> Option<VolumePath> {
-        let names = self.path_of(ino);
-        let mut at = ino;
-        for _ in &names {
-            at = self.inodes.get(&at)?.place.as_ref()?.0;
-        }
-        (at == ROOT_INO).then(|| VolumePath::from_names(&names))
     }
 
     /// Returns the first lease that any of the files has.

@@ -27,11 +27,12 @@ const KNOWN_VIEWS_MAX: usize = 2;
 /// Returns whether an inode is among `files`. The kernel does not say by which of its names a file is opened.
 fn is_unsettled(files: &UnsettledFiles, table: &InodeTable, ino: InodeNumber) -> bool {
     let is_data_at = |(dir, name): (InodeNumber, &EntryName)| {
-        table.with_ancestors(dir).enumerate().any(|(depth, top)| {
+        let above = table.inodes.with_ancestors(dir);
+        above.enumerate().any(|(depth, top)| {
             let Some(group) = files.find_directory(&top.shown.dirs) else {
                 return false;
             };
-            let between = table.with_ancestors(dir).take(depth);
+            let between = table.inodes.with_ancestors(dir).take(depth);
             let places = between.filter_map(|inner| inner.place.as_ref());
             let mut names = Vec::from_iter(places.map(|(_, name)| name.clone()));
             names.reverse();
@@ -81,7 +82,7 @@ fn learn_view<T>(
             &unsettled,
         )?)
     };
-    let outcome = volume.repo().read_across_prunes(read);
+    let outcome = volume.repo.read_across_prunes(read);
     let is_settled = matches!(outcome, Ok(None));
     // A refusal would have to cover every file. The status reports the error.
     let ids = outcome.unwrap_or_else(|error| {

@@ -207,7 +207,7 @@ impl WaitingFiles {
 impl InodeTable {
     fn end_waits(&mut self, is_wanted: impl Fn(&[EntryName], &FileWait) -> bool) {
         let mut files = std::mem::take(&mut self.waiting.files);
-        files.retain(|ino, wait| !is_wanted(&self.path_of(*ino), wait));
+        files.retain(|ino, wait| !is_wanted(&self.inodes.path_of(*ino), wait));
         self.waiting.files = files;
     }
 
@@ -225,7 +225,7 @@ impl InodeTable {
         let top = path.names();
         let files = self.waiting.files.keys().copied();
         files
-            .filter(|ino| self.path_of(*ino).starts_with(&top))
+            .filter(|ino| self.inodes.path_of(*ino).starts_with(&top))
             .collect()
     }
 
@@ -242,7 +242,7 @@ impl InodeTable {
 
     /// Ends the waits that an `fsync` of a file or directory promises to other nodes.
     pub(crate) fn end_waits_for_fsync(&mut self, ino: InodeNumber) {
-        let synced = self.path_of(ino);
+        let synced = self.inodes.path_of(ino);
         // An inode that has lost its name is not the root.
         if synced.is_empty() && ino != ROOT_INO {
             return;

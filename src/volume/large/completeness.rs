@@ -101,4 +101,25 @@ impl LargeFiles {
         let store = lock(&self.chunk_store);
         store.as_ref().map_or(0, |chunks| chunks.damaged_count())
     }
+
+    /// Returns the git id that the content of a large file would have as a small file.
+    ///
+    /// # Errors
+    /// Fails if this node does not have all of the content.
+    pub fn hash_as_blob(&self, head: &Oid) -> VolumeResult<Oid> {
+        const HASHED_BYTES: u32 = 1 << 20;
+        let len = self.manifest_head(head)?.len;
+        let mut hasher = gix_hash::hasher(gix_hash::Kind::Sha1);
+        hasher.update(&gix_object::encode::loose_header(
+            gix_object::Kind::Blob,
+            len,
+        ));
+        for at in (0..len).step_by(HASHED_BYTES as usize) {
+            hasher.update(&self.read_large(head, at, HASHED_BYTES)?);
+        }
+        // As in `id_of`, a detected collision attack gives the null id.
+        Ok(hasher
+            .try_finalize()
+            .unwrap_or_else(|_| Oid::null(gix_hash::Kind::Sha1)))
+    }
 }

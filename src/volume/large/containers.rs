@@ -33,12 +33,13 @@ use cellfs_storage::chunk::store::{AdoptOutcome, ChunkError, ContainerEviction};
 use cellfs_storage::chunk::{ChunkedFile, PACKED_BYTES_MAX, Sha256, manifest};
 use cellfs_storage::git::objects::ObjectStore;
 
+use super::contents::FileContents;
 use super::hashing::PassLimits;
 use super::in_place::in_place_bytes_min;
 use super::{LargeFiles, container_check, read_manifest_node};
+use crate::VolumeResult;
 use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::overlay_file::{FreezeState, OverlayFile};
-use crate::{Volume, VolumeResult};
 
 /// Idle time after which a modified copy becomes a container.
 const CONTAIN_AFTER: Duration = if cfg!(test) {
@@ -230,8 +231,7 @@ impl LargeFiles {
     }
 }
 
-// These steps register overlay files or lock the inode table, so they need the whole volume.
-impl Volume {
+impl FileContents {
     /// Durably links a frozen overlay file into the store as a container. Returns false if the file
     /// was thawed since `generation`, when `chunked_file` was computed.
     pub(super) fn make_container(
@@ -240,7 +240,7 @@ impl Volume {
         generation: u64,
         chunked_file: &ChunkedFile,
     ) -> VolumeResult<bool> {
-        let chunks = self.chunks()?;
+        let chunks = self.large.chunks()?;
         self.sync_overlay(s)?;
         let mut freeze_state = s.lock_freeze_state();
         match *freeze_state {
@@ -284,14 +284,14 @@ impl Volume {
         }
         // A crash can leave a lent container beside the container that its file has become.
         if self.large.has_chunks() {
-            self.chunks()?.end_loans(&*s.file()?)?;
+            self.large.chunks()?.end_loans(&*s.file()?)?;
         }
         s.set_loan(None);
         if let FreezeState::Container(sha256, head) = *freeze_state {
-            let chunks = self.chunks()?;
+            let chunks = self.large.chunks()?;
             self.link_container(s, &sha256)?;
             // Without a manifest, the running commit has just hashed the file.
-            if self.repo.has(&head)? {
+            if self.large.repo.has(&head)? {
                 let known = KnownChunks::new(&self.large.list_chunks(&head)?);
                 s.record.start_from(head, known);
                 container_check::repair_all(&self.large, s)?;
@@ -327,9 +327,8 @@ impl Volume {
             return Ok(());
         }
         let busy = || io::Error::from(ErrorKind::ResourceBusy);
-        let container = self
-            .content_dir()
-            .join(format!("chunks/containers/{sha256}.data"));
+        let name = format!("chunks/containers/{sha256}.data");
+        let container = self.large.content_dir().join(name);
         if_present(fs::hard_link(container, s.path()))?.ok_or_else(busy)?;
         let named = fs::metadata(s.path())?;
         let had = s.metadata()?;
@@ -352,12 +351,12 @@ impl Volume {
         if is_held || lock(&self.large.removing).contains(&sha256) {
             return Ok(None);
         }
-        let found = self.chunks()?.container_matching(&sha256, head)?;
+        let found = self.large.chunks()?.container_matching(&sha256, head)?;
         let Some(file) = found.filter(|open| open.is_complete).map(|open| open.file) else {
             return Ok(None);
         };
         let number = self.next_overlay_number();
-        let s = OverlayFile::container(&self.overlay_dir(), number, file, sha256, *head);
+        let s = OverlayFile::container(&self.overlay_dir, number, file, sha256, *head);
         let s = Arc::new(s);
         held.insert((sha256, *head), Arc::downgrade(&s));
         Ok(Some(s))
@@ -391,7 +390,7 @@ impl Volume {
         ino: InodeNumber,
         should_continue: &dyn Fn() -> bool,
     ) -> VolumeResult<()> {
-        let table = self.lock();
+        let table = self.handles.table.lock();
         let (s, blob) = if Self::is_clean(&table, ino)
             && let Some(i) = table.inodes.get(&ino)
             && let InodeContent::Overlay(s) = &i.data
@@ -415,9 +414,9 @@ impl Volume {
             self.make_container(&s, generation, &chunked_file)?;
         }
         drop(s);
-        self.release_overlay_if_clean(&mut self.lock(), ino);
+        self.release_if_clean(&mut self.handles.table.lock(), ino);
         self.large.dissolve_superseded(ino, &blob)?;
-        self.chunks()?.reclaim()?;
+        self.large.chunks()?.reclaim()?;
         Ok(())
     }
 }

@@ -17,8 +17,9 @@ use cellfs_storage::chunk::{ChunkId, ChunkRef, Sha256};
 use cellfs_storage::git::objects::ObjectError;
 
 use super::LargeFiles;
+use super::contents::FileContents;
+use crate::VolumeResult;
 use crate::error::VolumeError;
-use crate::{Volume, VolumeResult};
 
 /// Chunks evicted per batch. Bounds the memory used for chunk ids.
 const BATCH_CHUNKS_MAX: usize = 1 << 20;
@@ -153,8 +154,7 @@ impl LargeFiles {
     }
 }
 
-// The removal runs on the worker, so it needs the whole volume.
-impl Volume {
+impl FileContents {
     /// Evicts the files in `heads` that are cached-only and not open, and returns the evicted
     /// heads. Blocks for a time linear in the total chunk count of the known files.
     ///
@@ -178,8 +178,8 @@ impl Volume {
         // Not on the worker, where commits would wait for the chunks of running downloads.
         if !gone.is_empty() {
             self.large.note_removal();
-            self.chunks()?.reclaim()?;
-            self.chunks()?.flush()?;
+            self.large.chunks()?.reclaim()?;
+            self.large.chunks()?.flush()?;
         }
         Ok(gone)
     }
@@ -197,27 +197,23 @@ impl Volume {
         self.large
             .spare_replicas(early, &mut seen, &mut evictable, LargeFiles::for_each_chunk)?;
         let known = known.clone();
-        self.run_on_worker(move |w| {
+        self.handles.worker.run(move |w| {
             let v = w.volume;
             let _eviction_guard = v.large.lock_for_eviction();
-            let mut late = [known(), v.large_files().retained_files()].concat();
-            late.extend(v.large_files().unreported_large_files()?);
-            v.large_files().spare_replicas(
-                late,
-                &mut seen,
-                &mut evictable,
-                LargeFiles::for_each_chunk,
-            )?;
-            let held = BTreeSet::from_iter(v.holds().needed_heads());
+            let mut late = [known(), v.large.retained_files()].concat();
+            late.extend(v.large.unreported_large_files()?);
+            v.large
+                .spare_replicas(late, &mut seen, &mut evictable, LargeFiles::for_each_chunk)?;
+            let held = BTreeSet::from_iter(v.holds.needed_heads());
             for head in &held {
                 let mut spare = |chunk: ChunkRef| _ = evictable.remove(&chunk.id);
-                v.large_files().for_each_valid_chunk(head, &mut spare)?;
+                v.large.for_each_valid_chunk(head, &mut spare)?;
             }
             let mut gone = Vec::new();
             for g in batch.into_iter().filter(|g| !held.contains(&g.head)) {
-                let remove = || v.large_files().remove_bytes(&g, &evictable);
-                if v.large_files().is_cached_only(&g.head)
-                    && v.large_files().remove_unless_open(&g.sha256, remove)?
+                let remove = || v.large.remove_bytes(&g, &evictable);
+                if v.large.is_cached_only(&g.head)
+                    && v.large.remove_unless_open(&g.sha256, remove)?
                 {
                     gone.push(g.head);
                 }

@@ -21,10 +21,11 @@ use cellfs_storage::chunk::{ChunkedFile, Sha256, manifest};
 
 use super::chunk_room::measure_content_room;
 use super::container_check::{self, AbsentChunks};
+use super::contents::FileContents;
 use super::hashing::BRIEF_PAUSE;
+use crate::VolumeResult;
 use crate::inodes::container_loan::ContainerLoan;
 use crate::inodes::overlay_file::{FreezeState, OverlayFile};
-use crate::{Volume, VolumeResult};
 
 /// Returns the size from which a container is lent to a writer.
 pub(crate) fn in_place_bytes_min() -> u64 {
@@ -44,7 +45,7 @@ pub(crate) fn grows_in_place(file: &OverlayFile) -> bool {
     has_grown && file.record.has_only_grown(len) && !file.is_watched()
 }
 
-impl Volume {
+impl FileContents {
     /// Borrows the container that `file` is. Returns `None` if the store cannot lend it.
     fn begin_loan(
         &self,
@@ -57,7 +58,7 @@ impl Volume {
             return Ok(None);
         }
         self.sync_overlay(file)?;
-        let store = self.chunks()?;
+        let store = self.large.chunks()?;
         let data = file.file()?;
         store.end_loans(&data)?;
         if !self
@@ -91,7 +92,7 @@ impl Volume {
     /// no container while that file exists.
     fn free_container_for_loan(&self, head: &Oid) -> VolumeResult<()> {
         let manifest = self.large.manifest_head(head)?;
-        if manifest.len <= measure_content_room(self.content_dir()) {
+        if manifest.len <= measure_content_room(self.large.content_dir()) {
             return Ok(());
         }
 
@@ -104,7 +105,9 @@ impl Volume {
         while file.strong_count() > 0 && Instant::now() < wait_end {
             std::thread::sleep(Duration::from_millis(1));
         }
-        self.run_on_worker(|worker| worker.volume.sweep_overlays())
+        self.handles
+            .worker
+            .run(|worker| worker.volume.contents.sweep_overlays())
     }
 
     /// Lets `range` of a container change. Returns false if the file must be thawed instead.
@@ -137,7 +140,8 @@ impl Volume {
         }
         container_check::repair_chunks(&self.large, file, &places, AbsentChunks::Fetch)?;
         let indexes = Vec::from_iter(places.iter().map(|place| place.index));
-        self.chunks()?
+        self.large
+            .chunks()?
             .release(&loan.sha256, &*file.file()?, &indexes)?;
         loan.note_release(range);
         Ok(true)
@@ -150,7 +154,7 @@ impl Volume {
         file: &Arc<OverlayFile>,
         grown: &ChunkedFile,
     ) -> VolumeResult<bool> {
-        let store = self.chunks()?;
+        let store = self.large.chunks()?;
         container_check::repair_reported_damage(&self.large, file, AbsentChunks::Fail)?;
         self.sync_overlay(file)?;
         let state = file.lock_freeze_state();
@@ -164,7 +168,7 @@ impl Volume {
             grown.sha256,
             KnownChunks::new(&grown.chunks),
         ));
-        let table = self.lock();
+        let table = self.handles.table.lock();
         let protect = || file.set_loan(Some(loan));
         if file.is_watched() || !file.record.while_grown_from(&grown.chunks, protect) {
             return Ok(false);

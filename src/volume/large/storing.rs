@@ -1,7 +1,6 @@
 //! Stores the content of a written file for a commit: as a blob, in packs, or as a container.
 //!
-//! These steps read blobs and create overlay files, so they need the whole volume. Each `threshold`
-//! is the large-file threshold set for the file's path, if any. Threads: the worker, and recovery.
+//! Each `threshold` is the large-file threshold set for the file's path, if any. Threads: the worker, and recovery.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,24 +13,25 @@ use cellfs_storage::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
 use cellfs_storage::chunk::{ChunkedFile, PACKED_BYTES_MAX, cut};
 use cellfs_storage::git::objects::{GitObject, ObjectKind, ObjectStore, id_of};
 
+use super::contents::FileContents;
 use super::hashing::PassLimits;
 use super::in_place::grows_in_place;
 use super::{put_manifest, whole_read};
+use crate::VolumeResult;
 use crate::error::VolumeError;
 use crate::inodes::inode::InodeContent;
 use crate::inodes::overlay_file::OverlayFile;
-use crate::{Volume, VolumeResult};
 
 /// A batch takes a file that a program can write unseen only after it was read, so this error is rare.
 const CHANGES_TOO_FAST: VolumeError = VolumeError::Busy("a file changes while its commit reads it");
 
-impl Volume {
+impl FileContents {
     /// Stores content for the next commit, in the stage or in the chunk store. Returns the kind and
     /// the object id.
     ///
     /// # Errors
     /// Fails on an I/O or store error. The call can be retried.
-    pub(crate) fn store_content(
+    pub(crate) fn store(
         &self,
         stage: &dyn ObjectStore,
         kind: FileKind,
@@ -48,7 +48,7 @@ impl Volume {
             // The file itself may be in another state by now.
             if let Some(bytes) = self.join_chunks(hashed)? {
                 let data = InodeContent::Memory(Arc::new(bytes));
-                return self.store_content(stage, kind, threshold, &data, None);
+                return self.store(stage, kind, threshold, &data, None);
             }
         }
 
@@ -87,9 +87,9 @@ impl Volume {
 
         let id = stage.put(ObjectKind::Blob, self.snapshot(data)?)?;
         // The stage drops content that the repository has, even if that copy has rotted.
-        if !matches!(data, InodeContent::Blob { .. }) && self.repo.is_unreadable(&id) {
+        if !matches!(data, InodeContent::Blob { .. }) && self.large.repo.is_unreadable(&id) {
             let spare = GitObject::new(ObjectKind::Blob, self.snapshot(data)?);
-            self.repo.add_spares(&[spare])?;
+            self.large.repo.add_spares(&[spare])?;
         }
         Ok((kind, id))
     }
@@ -109,7 +109,7 @@ impl Volume {
         if hashed.len > FILE_BYTES_MAX {
             return Ok(None);
         }
-        let store = self.chunks()?;
+        let store = self.large.chunks()?;
         let mut bytes = Vec::new();
         for chunk in &hashed.chunks {
             let Some(part) = store.read(&chunk.id)? else {
@@ -152,16 +152,17 @@ impl Volume {
         // Eviction may have removed shared chunks since the prehash.
         if let Some(chunked_file) = prehashed
             && self
+                .large
                 .chunks()?
                 .missing_chunks(&chunked_file.chunks, 1)
                 .is_empty()
         {
             // A growing file was only hashed, and its chunks may have just arrived for another file.
-            self.chunks()?.flush()?;
+            self.large.chunks()?.flush()?;
             return Ok(put_manifest(stage, chunked_file)?);
         }
         if let Some((_, head)) = overlay.container_id()
-            && self.repo.has(&head)?
+            && self.large.repo.has(&head)?
         {
             return Ok(head);
         }
@@ -194,7 +195,7 @@ impl Volume {
         Ok(put_manifest(stage, &stored.ok_or(CHANGES_TOO_FAST)?)?)
     }
 
-    /// Like `store_content`, for a full disk: computes the object id but leaves large content in
+    /// Like [`Self::store`], for a full disk: computes the object id but leaves large content in
     /// the overlay file.
     pub(crate) fn store_provisionally(
         &self,
@@ -209,7 +210,7 @@ impl Volume {
             InodeContent::Memory(bytes) => {
                 return Ok((kind, stage.put(ObjectKind::Blob, bytes.as_ref().clone())?));
             }
-            _ => return self.store_content(stage, kind, threshold, data, None),
+            _ => return self.store(stage, kind, threshold, data, None),
         };
         let head = put_manifest(stage, &cut::chunk_file(&*overlay.file()?)?)?;
         lock(&self.large.provisional).insert(head, overlay.clone());

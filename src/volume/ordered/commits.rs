@@ -70,7 +70,7 @@ impl VolumeWorker<'_> {
             return Ok(());
         }
         let src = self.volume.store.source_of(stage);
-        let directories = self.volume.ordered().directories();
+        let directories = self.volume.ordered.directories();
         let effects = lease_scope::compare(src, [&base.state, &new.state], &directories)?;
         if let Some(path) = effects.displaced {
             return Err(VolumeError::BreaksOrder(format!(
@@ -178,7 +178,7 @@ impl VolumeWorker<'_> {
             let new = proposal.join(&context, shared)?;
             let both = LayeredStore::new(Arc::clone(&old.stage) as _, Arc::clone(&new.stage) as _);
             let src = volume.store.source_of(&both);
-            let directories = volume.ordered().directories();
+            let directories = volume.ordered.directories();
             let changed = lease_scope::compare(src, [&old.state, &new.state], &directories)?.leases;
             let lost = changed.intersection(&proposal.leases()).next().copied();
             lost.map_or(Ok(()), |lease| self.set_aside(lease))

@@ -29,7 +29,7 @@ fn list_reassigned(
     directories: &[OrderedDirectory],
 ) -> Vec<(InodeNumber, Option<LeaseId>)> {
     let reassign = |ino, old: Option<LeaseId>| {
-        let new = match table.path_in_folder(ino) {
+        let new = match table.inodes.path_in_folder(ino) {
             Some(path) => directories
                 .iter()
                 .find(|directory| path.starts_with(&directory.path))
@@ -100,7 +100,7 @@ impl VolumeWorker<'_> {
             table.ordered.directories = directories;
             table.ordered.board.set_leases(&leases);
             drop(table);
-            volume.invalidate_mounts(None, stale);
+            volume.mounts.invalidate(None, &stale);
             return self.recheck_holds();
         }
         Err(VolumeError::Busy(
@@ -120,7 +120,7 @@ pub(super) fn find_obstacle(
         .values()
         .filter(|inode| inode.opens > 0 || inode.is_write_passthrough());
     let inside = open
-        .filter_map(|inode| table.path_in_folder(inode.ino))
+        .filter_map(|inode| table.inodes.path_in_folder(inode.ino))
         .find(|open_path| open_path.starts_with(path));
     if let Some(file) = inside {
         return Ok(Some(format!("a program has /{file} open")));

@@ -61,7 +61,9 @@ fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<Pa
     let ViewComparison {
         differences: changes,
         is_complete,
-    } = volume.changed_paths(&proposal.shared, &view, VolumePath::ROOT)?;
+    } = volume
+        .history()
+        .changed_paths(&proposal.shared, &view, VolumePath::ROOT)?;
     if changes.is_empty() {
         return Ok(None);
     }
@@ -98,11 +100,7 @@ fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<Pa
             continue;
         };
         // Content that this node lacks was only moved or copied, and the worker must not fetch.
-        if entry.kind == FileKind::Large
-            && !volume
-                .large_files()
-                .missing_chunks(&entry.blob, 1)?
-                .is_empty()
+        if entry.kind == FileKind::Large && !volume.large.missing_chunks(&entry.blob, 1)?.is_empty()
         {
             continue;
         }
@@ -113,7 +111,7 @@ fn export(volume: &Volume, proposal: &PendingProposal) -> VolumeResult<Option<Pa
         durable::create_dirs(dir)?;
         let mut file = File::create(&to)?;
         match entry.kind {
-            FileKind::Large => drop(volume.large_files().fetch_and_copy(&entry.blob, &file)?),
+            FileKind::Large => drop(volume.large.fetch_and_copy(&entry.blob, &file)?),
             _ => file.write_all(&view.stage.get(&entry.blob, ObjectKind::Blob)?)?,
         }
         file.sync_all()?;
@@ -153,7 +151,7 @@ impl InodeTable {
             self.by_id.retain(|_, bound| *bound != ino);
             self.ordered.revoked.insert(ino);
             for (dir, name) in names {
-                self.remove_child(dir, &name, ino);
+                self.inodes.remove_child(dir, &name, ino);
                 stale.push(CacheInvalidation::Entry { dir, name });
             }
         }
@@ -165,7 +163,7 @@ impl VolumeWorker<'_> {
     /// build on each other, so the changes under the volume's other leases are set aside too.
     pub(super) fn set_aside(&mut self, lost: LeaseId) -> VolumeResult<()> {
         let volume = self.volume;
-        let board = self.volume.ordered().board();
+        let board = self.volume.ordered.board();
         let (proposal, exported, shown, mut table) = loop {
             self.commit(CommitPurpose::Call, DemandScope::OrderedDirectories)?;
             let proposal = volume.lock().ordered.proposal.clone();
@@ -175,7 +173,7 @@ impl VolumeWorker<'_> {
                 return Ok(());
             };
             // New operations stay out from here on, so only operations in progress can repeat the loop.
-            for directory in volume.ordered().directories() {
+            for directory in volume.ordered.directories() {
                 board.update(directory.lease, |tenure, _| {
                     tenure.fence().map(|fence| tenure.lose(fence))
                 });
@@ -185,7 +183,7 @@ impl VolumeWorker<'_> {
                 .into_iter()
                 .for_each(|lease| board.lose_locks(lease));
             let exported = export(volume, &proposal)?;
-            let journal = volume.journal();
+            let journal = &volume.journal;
             journal.sync(journal.append(&JournalEntry::Withdrawn)?)?;
             let shown = self.hold_back(&proposal.shared, HoldCause::Merge);
             let table = volume.lock();

@@ -123,7 +123,7 @@ impl Volume {
             InodeContent::Blob { id, chunked, .. } if !chunked => {
                 Ok(self.repo.get(id, ObjectKind::Blob)?)
             }
-            _ => self.read(data, 0, u32::MAX).map(Arc::new),
+            _ => self.contents.read(data, 0, u32::MAX).map(Arc::new),
         }
     }
 
@@ -200,8 +200,9 @@ impl Volume {
                 .large
                 .retry_with_fetch(|| self.repeats_tail(&check.new.blob, &check.tail));
             let is_prefix = repeats.unwrap_or(false);
-            let finished =
-                self.run_on_worker(move |w| w.volume.finish_growth_check(&check, is_prefix));
+            let finished = self
+                .work
+                .run(move |w| w.volume.finish_growth_check(&check, is_prefix));
             if let Err(error) = finished.and_then(|done| done) {
                 tracing::debug!(%error, "cannot finish the check of a grown file");
             }
@@ -232,7 +233,7 @@ impl Volume {
             table.growth.states.remove(&ino);
         }
         drop(table);
-        self.invalidate_mounts(None, stale);
+        self.mounts.invalidate(None, &stale);
         done
     }
 
@@ -254,7 +255,8 @@ impl Volume {
         }
         let data = inode.data.clone();
         drop(table);
-        self.read(&data, 0, SNIFFED_BYTES)
+        self.contents
+            .read(&data, 0, SNIFFED_BYTES)
             .is_ok_and(|start| is_text(&start) && start.contains(&b'\n'))
     }
 }

@@ -24,8 +24,8 @@ pub(super) fn find_kept_lock(
     name: &EntryName,
     now: Option<&VisibleEntry>,
 ) -> VolumeResult<Option<InodeNumber>> {
-    let bound = table.bound_inode(dir, name);
-    let Some(ino) = bound.filter(|ino| table.is_open_for_writing(*ino)) else {
+    let bound = table.inodes.bound_inode(dir, name);
+    let Some(ino) = bound.filter(|ino| table.inodes.is_open_for_writing(*ino)) else {
         return Ok(None);
     };
     let inode = table.inode(ino)?;
@@ -37,7 +37,7 @@ pub(super) fn find_kept_lock(
         src: volume.source(&table.view),
         state: &table.view.state,
     };
-    let path = VolumePath::from_names(&table.path_of(dir)).join(name);
+    let path = VolumePath::from_names(&table.inodes.path_of(dir)).join(name);
     let Some(owner) = find_owner_of_lock(view, &path)? else {
         return Ok(None);
     };
@@ -54,9 +54,9 @@ fn has_current_data(
     dir: InodeNumber,
 ) -> VolumeResult<bool> {
     let parent = table.inode(dir)?;
-    let parent_path = VolumePath::from_names(&table.path_of(dir));
+    let parent_path = VolumePath::from_names(&table.inodes.path_of(dir));
     for name in parent.children.keys() {
-        let Some(ino) = table.bound_inode(dir, name) else {
+        let Some(ino) = table.inodes.bound_inode(dir, name) else {
             continue;
         };
         let is_open = table.inodes.get(&ino).is_some_and(|inode| inode.opens > 0);

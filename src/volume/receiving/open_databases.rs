@@ -30,7 +30,7 @@ use crate::{Volume, VolumeResult};
 
 /// Reads the header without waiting for other nodes.
 fn read_header(volume: &Volume, data: &InodeContent) -> VolumeResult<DatabaseHeader> {
-    DatabaseHeader::read(data.len(), |len| volume.read(data, 0, len))
+    DatabaseHeader::read(data.len(), |len| volume.contents.read(data, 0, len))
 }
 
 fn is_database(volume: &Volume, inode: &VolumeInode) -> bool {
@@ -131,7 +131,8 @@ pub(super) fn follow_view(
     let mut open = BTreeSet::new();
     for (dir, name) in changed_names.chain(waiting.iter().map(|(dir, name)| (*dir, name))) {
         let database = database_name(name);
-        let ino = table.bound_inode(dir, database.as_ref().unwrap_or(name));
+        let main_name = database.as_ref().unwrap_or(name);
+        let ino = table.inodes.bound_inode(dir, main_name);
         open.extend(ino.filter(|ino| table.inodes.get(ino).is_some_and(|inode| inode.opens > 0)));
     }
 
@@ -218,7 +219,8 @@ fn has_hot_journal(volume: &Volume, table: &InodeTable, ino: InodeNumber) -> Vol
     for (dir, database) in table.inode(ino)?.places() {
         for name in sidecar_names(database).filter(|name| !is_shared_memory(&name)) {
             if let Some(log) = entry_in_view(volume, table, dir, &name)? {
-                let start = volume.read(&table.data_of(volume.cx(), &log)?, 0, 1);
+                let data = table.data_of(volume.cx(), &log)?;
+                let start = volume.contents.read(&data, 0, 1);
                 if !start.is_ok_and(|start| start.iter().all(|byte| *byte == 0)) {
                     return Ok(true);
                 }
@@ -417,12 +419,12 @@ fn show_next_version(volume: &Volume, ino: InodeNumber) -> VolumeResult<()> {
             .retry_with_fetch(|| read_header(volume, &data))?;
     }
 
-    volume.run_on_worker(|worker| {
+    volume.work.run(|worker| {
         let mut table = worker.volume.lock();
         let mut stale = Vec::new();
         let done = worker.volume.reconcile_waiting(&mut table, &mut stale);
         drop(table);
-        worker.volume.invalidate_mounts(None, stale);
+        worker.volume.mounts.invalidate(None, &stale);
         done
     })?
 }
@@ -443,8 +445,8 @@ fn drop_old_pages(volume: &Volume, ino: InodeNumber) {
         let names = sidecar_names(&database.name).chain(own_name);
         stale.extend(names.map(|name| CacheInvalidation::Entry { dir, name }));
     }
-    volume.invalidate_mounts(None, stale);
-    while !volume.wait_for_invalidations() {}
+    volume.mounts.invalidate(None, &stale);
+    while !volume.mounts.wait_until_applied() {}
 
     let mut table = volume.lock();
     update_progress(&mut table, ino, |progress| {

@@ -13,7 +13,7 @@ use cellfs_model::merge::visible::{self, EntryRole, VisibleEntry};
 use cellfs_storage::git::objects::LayeredStore;
 
 use super::growth::GrowthOutcome;
-use crate::inodes::inode::{ChildEntry, InodeNumber, ROOT_INO};
+use crate::inodes::inode::{InodeNumber, ROOT_INO};
 use crate::inodes::inode_table::{CacheInvalidation, InodeTable};
 use crate::inodes::name_change::NameChange;
 use crate::receiving::{kept_locks, open_databases, refresh};
@@ -64,7 +64,7 @@ impl Volume {
             let Some(&dir) = table.by_id.get(&c.dir).or_else(|| old_dirs.get(&c.dir)) else {
                 continue;
             };
-            let old_ino = table.bound_inode(dir, &c.name);
+            let old_ino = table.inodes.bound_inode(dir, &c.name);
             let mut change = self.reconcile_name(table, dir, &c.name, c.after.as_ref(), stale)?;
             let is_news = origin == ChangeOrigin::Elsewhere || is_new_copy(c);
             if is_news && !table.stale.contains(&(dir, c.name.clone())) {
@@ -180,7 +180,7 @@ impl Volume {
             table.stale.insert((dir, name.clone()));
             return Ok(None);
         }
-        let bound = table.bound_inode(dir, name);
+        let bound = table.inodes.bound_inode(dir, name);
         let before = bound.and_then(|ino| Some(&table.inodes.get(&ino)?.shown));
         let change = NameChange::between(dir, name, bound, before, now);
         let outcome = match (bound, now) {
@@ -193,7 +193,7 @@ impl Volume {
         }
         table.reconcile(self.cx(), dir, name, stale)?;
         Ok(change.filter(|_| {
-            outcome == GrowthOutcome::Extended || table.bound_inode(dir, name) != bound
+            outcome == GrowthOutcome::Extended || table.inodes.bound_inode(dir, name) != bound
         }))
     }
 
@@ -254,15 +254,4 @@ fn stays_a_directory(change: &ChangedName) -> bool {
 
 fn is_new_copy(change: &ChangedName) -> bool {
     matches!((&change.before, &change.after), (None, Some(s)) if s.role != EntryRole::Main)
-}
-
-impl InodeTable {
-    /// Returns the inode that the table has at a name, without consulting the view.
-    #[must_use]
-    pub fn bound_inode(&self, dir: InodeNumber, name: &EntryName) -> Option<InodeNumber> {
-        match self.inodes.get(&dir)?.children.get(name)? {
-            ChildEntry::Bound { ino, .. } => Some(*ino),
-            ChildEntry::Absent { .. } => None,
-        }
-    }
 }

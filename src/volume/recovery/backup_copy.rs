@@ -138,9 +138,9 @@ pub fn has_lost_object_file(dir: &Path) -> io::Result<bool> {
 /// Fails on an I/O error, and leaves the volume as it was.
 pub fn copy_volume(volume: &Volume, target: &CopyTarget) -> VolumeResult<Vec<Oid>> {
     durable::create_dirs(&target.dir.join("overlay"))?;
-    let _no_repack = prune::lock(volume.repo());
+    let _no_repack = prune::lock(&volume.repo);
     let owned = target.clone();
-    let heads = volume.run_on_worker(move |worker| -> VolumeResult<Vec<Oid>> {
+    let heads = volume.work.run(move |worker| -> VolumeResult<Vec<Oid>> {
         worker.commit_all()?;
         worker.flush_held()?;
         for name in list_copied_names() {
@@ -150,7 +150,7 @@ pub fn copy_volume(volume: &Volume, target: &CopyTarget) -> VolumeResult<Vec<Oid
     })??;
     list_object_files(&target.dir)?;
 
-    if volume.large_files().has_chunks() {
+    if volume.large.has_chunks() {
         // A mark promises that the chunks are there, so the marks are copied first.
         target.copy_file(&volume.content_dir().join("away"), &target.dir.join("away"))?;
         volume

@@ -85,7 +85,9 @@ pub(super) fn recover_in_memory(
     let base = derive::derive_view(context.objects.clone(), context.cache, heads)?;
     let keep =
         |stage: &dyn ObjectStore, kind, threshold, data: &InodeContent, _: Option<&ChunkedFile>| {
-            volume.store_provisionally(stage, kind, threshold, data)
+            volume
+                .contents
+                .store_provisionally(stage, kind, threshold, data)
         };
     let (done, _) = previous_run.replay(volume, &context, &keep)?;
     volume.lock().view = View {
@@ -136,7 +138,7 @@ impl Volume {
             reserve.release();
         }
         // The caller's own change reports a failure.
-        drop(self.run_on_worker(|worker| worker.retry_deferred_recovery()));
+        drop(self.work.run(|worker| worker.retry_deferred_recovery()));
         !self.is_waiting_for_space()
     }
 
@@ -145,7 +147,7 @@ impl Volume {
         if self.is_waiting_for_space() {
             return Err(JournalError::Full);
         }
-        match self.journal().poisoned() {
+        match self.journal.poisoned() {
             Some(why) => Err(JournalError::Poisoned(why)),
             None => Ok(()),
         }
@@ -187,7 +189,7 @@ impl VolumeWorker<'_> {
         }
         packed_overlays::pack(volume, previous_run)?;
         // The objects created in memory must be durable before the head record.
-        volume.repo().flush_held()?;
+        volume.repo.flush_held()?;
         let (done, counters) = previous_run.commit(volume)?;
 
         let recovered_files = done.recovered_files;

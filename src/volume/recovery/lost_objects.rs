@@ -141,22 +141,22 @@ pub fn complete_open_volume(
     list_manifests: impl FnOnce() -> Vec<Oid>,
     fetch: FetchObjects<'_>,
 ) -> VolumeResult<HistoryCheck> {
-    let _no_prune = volume.repo().lease();
+    let _no_prune = volume.repo.lease();
     let view = volume.view();
-    let removals = volume.removals()?;
+    let removals = volume.remover.removals()?;
     // The commits of a recovery on a full disk exist only in memory.
     let mut heads = view.heads.to_vec();
     if volume.is_waiting_for_space() {
-        heads.retain(|head| volume.repo().has(&head.id).unwrap_or(true));
+        heads.retain(|head| volume.repo.has(&head.id).unwrap_or(true));
     }
 
-    let objects = FetchingStore::new(volume.repo(), fetch);
+    let objects = FetchingStore::new(&volume.repo, fetch);
     let store = |fetched: Vec<(Oid, GitObject)>| {
-        chain::flush(volume.store(), fetched).map_err(io::Error::other)
+        chain::flush(&*volume.store, fetched).map_err(io::Error::other)
     };
     let check = complete_history(&objects, &heads, &removals, list_manifests(), &store)?;
     if check.fetched > 0 {
-        volume.export().forget_lost_objects();
+        volume.export.forget_lost_objects();
     }
     Ok(check)
 }

@@ -196,13 +196,13 @@ impl PreviousRunState {
         let captured = surviving_writers::capture_files(volume, self)?;
         let keep: &StoreContentFn<'_> = &|stage, kind, threshold, data, prehashed| {
             if let InodeContent::Overlay(s) = data
-                && volume.large_files().qualifies_as_container(kind, data)
+                && volume.large.qualifies_as_container(kind, data)
                 && !s.has_writers().unwrap_or(true)
             {
                 let _is_frozen = s.try_freeze();
             }
             let store = |data: &_, hashed: Option<&_>| {
-                volume.store_content(stage, kind, threshold, data, hashed)
+                volume.contents.store(stage, kind, threshold, data, hashed)
             };
             let stored = match data.overlay().and_then(|file| captured.get(&file.number)) {
                 Some(CapturedState::Bytes(bytes)) => {
@@ -214,7 +214,7 @@ impl PreviousRunState {
                 }
                 None => store(data, prehashed)?,
             };
-            volume.large_files().flush_packed().map(|()| stored)
+            volume.large.flush_packed().map(|()| stored)
         };
         self.replay(volume, &volume.store.commit_context(), keep)
     }
@@ -244,7 +244,7 @@ pub(crate) fn finish(
 
 /// Writes journal-only objects to a pack. On a full disk, the objects stay in the journal.
 fn flush_held_unless_full(volume: &Volume) -> VolumeResult<()> {
-    match volume.repo().flush_held().map_err(VolumeError::from) {
+    match volume.repo.flush_held().map_err(VolumeError::from) {
         Err(e) if e.is_full() => {
             tracing::warn!(volume = %volume.name(), error = %e, "cannot write a pack; the objects stay in the journal");
             Ok(())
@@ -265,7 +265,7 @@ fn restart_journal(volume: &Volume, found: &RecoveredJournal) -> VolumeResult<()
     let mut opening = segment_preamble(table.counters.branch, table.shared_view(), last);
     opening.extend(table.proposal_entry());
     drop(table);
-    match volume.journal().restart(opening) {
+    match volume.journal.restart(opening) {
         // Entries appended after the damage would not be replayed.
         Err(e) if is_damaged => Err(e.into()),
         Err(e) => {
@@ -283,13 +283,13 @@ fn unbind_all(volume: &Volume, bound: &[u64]) -> VolumeResult<()> {
         return Ok(());
     }
     let all = bound.iter().map(|&file| JournalPatch::Unbind { file });
-    let n = volume.journal().append(&JournalEntry::Op(all.collect()))?;
-    Ok(volume.journal().sync(n)?)
+    let n = volume.journal.append(&JournalEntry::Op(all.collect()))?;
+    Ok(volume.journal.sync(n)?)
 }
 
 /// Loads the objects stored only in the journal and writes a pack.
 pub(super) fn restore_objects(volume: &Volume, found: &RecoveredJournal) -> VolumeResult<()> {
-    hold_journaled_objects(volume.repo(), found)?;
+    hold_journaled_objects(&volume.repo, found)?;
     flush_held_unless_full(volume)
 }
 
@@ -337,12 +337,12 @@ fn has_complete_closure(repo: &Arc<BareRepo>, objects: &ObjectBatch) -> VolumeRe
 
 /// Durably empties the overlay directory, so an old file cannot reappear under a reused number.
 fn clear_overlay(volume: &Volume) -> VolumeResult<()> {
-    let dir = volume.overlay_dir();
+    let dir = volume.contents.overlay_dir.clone();
     for e in fs::read_dir(&dir)? {
         fs::remove_file(e?.path())?;
     }
     durable::sync_dir(&dir)?;
-    volume.large_files().restore_returned_containers();
+    volume.large.restore_returned_containers();
     Ok(())
 }
 

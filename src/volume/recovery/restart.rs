@@ -28,7 +28,7 @@ use cellfs_base::name::EntryName;
 use cellfs_commits::journal::{JournalEntry, JournalError, RecoveredJournal};
 use cellfs_model::record::model::{FileKind, oid_bytes};
 use cellfs_programs::HandedDatabase;
-use cellfs_storage::git::objects::{ObjectKind, id_of};
+use cellfs_storage::git::objects::{ObjectKind, ObjectStore, id_of};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -153,7 +153,7 @@ impl Volume {
         let id = i.shown.blob;
         let chunked = i.shown.kind == FileKind::Large;
         // A merge result may exist only in the memory of the current process.
-        let is_stored = || Ok::<_, VolumeError>(!i.removed && self.is_stored(&id)?);
+        let is_stored = || Ok::<_, VolumeError>(!i.removed && self.repo.has(&id)?);
         let blob = |id, len, chunked| RestartContent::Blob { id, len, chunked };
         Ok(match &i.data {
             InodeContent::None => RestartContent::None,
@@ -205,17 +205,17 @@ impl Volume {
                 derived,
                 watched,
             } => {
-                let s = Arc::new(OverlayFile::open(&self.overlay_dir(), number)?);
+                let s = Arc::new(OverlayFile::open(&self.contents.overlay_dir, number)?);
                 if derived {
                     s.set_derived();
                 }
                 if let Some(noted) = watched {
                     s.detector.resume(&*s.file()?, noted);
                 }
-                self.register_overlay(&s);
+                self.contents.register_overlay(&s);
                 InodeContent::Overlay(s)
             }
-            RestartContent::Container(head) => match self.claim_container(&head)? {
+            RestartContent::Container(head) => match self.contents.claim_container(&head)? {
                 Some(s) => InodeContent::Overlay(s),
                 None => {
                     tracing::error!(ino = i.ino, %head, "a container that was open for passthrough is missing after the restart");
@@ -236,8 +236,9 @@ impl Volume {
         let mut head: InodeTableHeader = read_frame(&mut from)?;
         self.mounts.begin_backlog(std::mem::take(&mut head.unsent));
         let heads: Vec<Oid> = head.heads.iter().copied().map(Oid::from).collect();
-        let view = self.view_of(&heads)?;
-        self.overlay_counter
+        let view = self.store.view_of(&heads)?;
+        self.contents
+            .overlay_counter
             .store(head.next_overlay_number, Ordering::Relaxed);
         let mut inodes = Vec::new();
         let mut overlays = HashSet::new();
@@ -263,15 +264,15 @@ impl Volume {
         let mut table = self.lock();
         table.counters.observe_heads(&view.heads);
         table.inherit_proposal(proposal);
-        self.journal()
+        self.journal
             .append(&JournalEntry::Started(table.counters.branch))?;
         table.view = view;
         table.last_committed = committed;
-        table.uncommitted.resume_after(self.journal().last());
+        table.uncommitted.resume_after(self.journal.last());
         table.take_over(inodes, head);
         drop(table);
         // Delete the overlay files that no restored inode references.
-        for e in fs::read_dir(self.overlay_dir())? {
+        for e in fs::read_dir(&self.contents.overlay_dir)? {
             let e = e?;
             if !overlays.contains(&*e.file_name().to_string_lossy()) {
                 fs::remove_file(e.path())?;
@@ -296,7 +297,10 @@ impl Volume {
         let local = match &inode.index_form {
             IndexForm::Stored => return Ok(None),
             IndexForm::Undecided => None,
-            IndexForm::Local(index) => Some((self.read(&index.content, 0, u32::MAX)?, index.mtime)),
+            IndexForm::Local(index) => Some((
+                self.contents.read(&index.content, 0, u32::MAX)?,
+                index.mtime,
+            )),
         };
         let ino = inode.ino;
         Ok(Some(RestartIndex { ino, local }))
@@ -349,7 +353,7 @@ impl VolumeWorker<'_> {
         drop(table);
         files
             .iter()
-            .try_for_each(|ino| self.volume.thaw_overlay(ino))
+            .try_for_each(|ino| self.volume.contents.thaw_overlay(ino))
     }
 
     fn write_table(&self) -> VolumeResult<()> {
@@ -359,7 +363,7 @@ impl VolumeWorker<'_> {
         }
         // The next process would continue the same journal. After a failed fsync, entries may exist
         // only in the page cache, so only a regular start with a new journal is safe.
-        if let Some(why) = v.journal().poisoned() {
+        if let Some(why) = v.journal.poisoned() {
             return Err(JournalError::Poisoned(why).into());
         }
 
@@ -387,7 +391,7 @@ impl VolumeWorker<'_> {
             stale: table.stale.iter().cloned().collect(),
             forgotten: table.forgotten.list_latest(),
             next_ino: table.next_ino,
-            next_overlay_number: v.overlay_counter.load(Ordering::Relaxed),
+            next_overlay_number: v.contents.overlay_counter.load(Ordering::Relaxed),
             arrivals: table.hand_over_arrivals(),
             earlier_commits: table.hand_over_commits(),
             databases: table

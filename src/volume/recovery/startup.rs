@@ -38,9 +38,9 @@ pub(crate) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
 
     let mut left = PreviousRunState {
         refs: read_head_refs(volume.repo.path()),
-        overlay: volume.overlay_dir(),
+        overlay: volume.contents.overlay_dir.clone(),
         local: volume.store.dir.join(crate::local::LOCAL_DIR),
-        len_max: volume.large_files().file_bytes_max(),
+        len_max: volume.large.file_bytes_max(),
         now_ns: clock::now_ns(),
         recovered: found,
     };
@@ -68,7 +68,7 @@ pub(crate) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         done => done?,
     };
     done.install(&mut volume.lock(), counters);
-    volume.removals()?;
+    volume.remover.removals()?;
     match finish(volume, &left, done.recovered_files) {
         Err(e) if waits_for_space(&e) => {
             disk_full::defer_recovery(volume, disk_full::DeferredRecovery::Cleanup(Arc::new(left)));

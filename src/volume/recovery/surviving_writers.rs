@@ -37,7 +37,7 @@ pub(super) fn capture_files(
             continue;
         }
 
-        let large = Some(volume.large_files()).filter(|large| file.len() > large.threshold());
+        let large = Some(&*volume.large).filter(|large| file.len() > large.threshold());
         let mut attempts =
             std::iter::repeat_with(|| read_after_restart(&file, large)).take(ATTEMPTS);
         if let Some(state) = attempts.find_map(Result::transpose) {
@@ -54,7 +54,7 @@ pub(super) fn capture_files(
 pub(super) fn set_files_aside(volume: &Volume, run: &PreviousRunState) -> VolumeResult<()> {
     for (number, id) in list_files(volume, run)? {
         // Recovery cannot find the file after the move, so the commit must be durable first.
-        volume.journal().sync(volume.journal().last())?;
+        volume.journal.sync(volume.journal.last())?;
         let path = move_aside_with_id(&run.overlay, number, id)?;
         tracing::warn!(path = %path.display(), "a program still has this file open from before the node restarted");
     }
@@ -120,7 +120,7 @@ pub fn describe_files_aside(volume: &Volume) -> Vec<String> {
             quote_for_shell(&copy)
         ))
     };
-    let entries = fs::read_dir(aside_dir(&volume.overlay_dir()))
+    let entries = fs::read_dir(aside_dir(&volume.contents.overlay_dir))
         .into_iter()
         .flatten();
     entries

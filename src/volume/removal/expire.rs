@@ -14,15 +14,16 @@ use std::sync::{Arc, Mutex, Weak};
 use cellfs_base::clock;
 use cellfs_base::id::Oid;
 use cellfs_base::sync::lock;
+use cellfs_commits::chain::CommitStorage;
 use cellfs_commits::view::View;
 use cellfs_model::record::model::FileKind;
 use cellfs_storage::chunk::{ChunkId, ChunkRef, Sha256};
 
 use super::versions::visit_large_contents;
-use crate::error::VolumeError;
+use crate::committing::holds::FolderHolds;
 use crate::large::LargeFiles;
 use crate::large::evict::{EvictionCandidate, KnownFilesFn};
-use crate::{Volume, VolumeResult};
+use crate::{PartHandles, VolumeResult};
 
 /// After a deletion, packs are rewritten if more than this percentage of their bytes is dead.
 const DEAD_PERCENT_MAX: u64 = 5;
@@ -31,9 +32,12 @@ const DEAD_PERCENT_MAX: u64 = 5;
 #[derive(Debug, Clone)]
 pub struct ContentHold(Arc<()>);
 
-/// The uses of content that no commit shows.
-#[derive(Debug, Default)]
-pub(crate) struct ExpiryState {
+/// Knows the uses of content that no commit shows, and deletes expired content that has none.
+#[derive(Debug)]
+pub struct ContentExpiry {
+    handles: PartHandles,
+    large: Arc<LargeFiles>,
+    folder_holds: Arc<FolderHolds>,
     holds: Mutex<HashMap<Oid, Weak<()>>>,
     /// When clients last uploaded content, or were told that the node has the content.
     uploads: Mutex<HashMap<Sha256, u64>>,
@@ -52,11 +56,25 @@ pub struct ExpiryOrder {
     pub all_heads: Arc<Vec<Oid>>,
 }
 
-impl Volume {
+impl ContentExpiry {
+    pub(crate) fn new(
+        handles: PartHandles,
+        large: Arc<LargeFiles>,
+        folder_holds: Arc<FolderHolds>,
+    ) -> Self {
+        Self {
+            handles,
+            large,
+            folder_holds,
+            holds: Mutex::default(),
+            uploads: Mutex::default(),
+        }
+    }
+
     /// Protects content from deletions that start later.
     #[must_use]
     pub fn hold_content(&self, head: Oid) -> ContentHold {
-        let mut holds = lock(&self.expiry.holds);
+        let mut holds = lock(&self.holds);
         if holds.len() == holds.capacity() {
             holds.retain(|_, hold| hold.strong_count() > 0);
         }
@@ -69,23 +87,23 @@ impl Volume {
     /// Records that a client relies on content for a commit to come. The caller must hold
     /// [`LargeFiles::block_eviction`], and store or find the content afterwards.
     pub fn note_upload(&self, sha256: Sha256) {
-        lock(&self.expiry.uploads).insert(sha256, clock::now_ms());
+        lock(&self.uploads).insert(sha256, clock::now_ms());
     }
 
     /// Returns the recorded uploads with their times.
     #[must_use]
     pub fn recent_uploads(&self) -> HashMap<Sha256, u64> {
-        lock(&self.expiry.uploads).clone()
+        lock(&self.uploads).clone()
     }
 
     /// Forgets one upload, whose content the history names.
     pub fn forget_upload(&self, sha256: &Sha256) {
-        lock(&self.expiry.uploads).remove(sha256);
+        lock(&self.uploads).remove(sha256);
     }
 
     /// Forgets the uploads before a time. No deletion may be running.
     pub fn forget_uploads_before(&self, time_ms: u64) {
-        lock(&self.expiry.uploads).retain(|_, ms| *ms >= time_ms);
+        lock(&self.uploads).retain(|_, ms| *ms >= time_ms);
     }
 
     /// Returns the manifest heads that open files, uncommitted changes, holds and commits that wait for the voters use.
@@ -93,12 +111,12 @@ impl Volume {
     /// # Errors
     /// Fails on a store error.
     pub fn contents_in_use(&self) -> VolumeResult<HashSet<Oid>> {
-        let holds = lock(&self.expiry.holds);
+        let holds = lock(&self.holds);
         let live = holds.iter().filter(|(_, hold)| hold.strong_count() > 0);
         let mut heads: HashSet<Oid> = live.map(|(head, _)| *head).collect();
         drop(holds);
-        heads.extend(self.holds().needed_heads());
-        let table = self.lock();
+        heads.extend(self.folder_holds.needed_heads());
+        let table = self.handles.table.lock();
         for inode in table.inodes.values() {
             if inode.opens > 0
                 || table.is_dirty(inode.ino)
@@ -119,44 +137,9 @@ impl Volume {
         let proposal = table.ordered.proposal.clone();
         drop(table);
         if let Some(proposal) = proposal {
-            heads.extend(proposal.list_large_contents(&self.store)?);
+            heads.extend(proposal.list_large_contents(&self.handles.store)?);
         }
         Ok(heads)
-    }
-
-    /// Fails if a version was purged, or is a large file that has expired and is not completely on this node.
-    ///
-    /// # Errors
-    /// Fails with [`VolumeError::Purged`] or [`VolumeError::Expired`], or on a store error.
-    pub fn check_readable(&self, kind: FileKind, blob: Oid) -> VolumeResult<()> {
-        self.remover.check_not_purged(kind, blob)?;
-        let has_expired = kind == FileKind::Large && self.large.has_expired(&blob);
-        if has_expired && !self.large.missing_chunks(&blob, 1)?.is_empty() {
-            Err(VolumeError::Expired)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Returns the bytes of the stored chunks of a file that are not in `counted`, and adds the
-    /// chunks to `counted`.
-    ///
-    /// # Errors
-    /// Fails on a store error.
-    pub fn count_stored_bytes(
-        &self,
-        head: &Oid,
-        counted: &mut HashSet<ChunkId>,
-    ) -> VolumeResult<u64> {
-        let chunks = self.chunks()?;
-        let mut bytes = 0;
-        self.large
-            .for_each_valid_chunk(head, &mut |ChunkRef { id, len }| {
-                if chunks.takes_space(&id) && counted.insert(id) {
-                    bytes += u64::from(len);
-                }
-            })?;
-        Ok(bytes)
     }
 
     /// Deletes the ordered content, except content that has come into use since the decision.
@@ -164,16 +147,12 @@ impl Volume {
     ///
     /// # Errors
     /// Fails on a journal or store error. A later call can finish the deletion.
-    pub fn delete_expired(
-        &self,
-        order: &ExpiryOrder,
-        known: &KnownFilesFn,
-    ) -> VolumeResult<Vec<Oid>> {
+    pub fn delete(&self, order: &ExpiryOrder, known: &KnownFilesFn) -> VolumeResult<Vec<Oid>> {
         if self.large.needs_backup(&order.heads) {
             return Ok(Vec::new());
         }
 
-        self.journal.sync(self.journal.last())?;
+        self.handles.store.sync(self.handles.store.last())?;
         let mut deleted = Vec::new();
         let mut heads = order.heads.iter().copied();
         while let Some(batch) = self
@@ -183,17 +162,6 @@ impl Volume {
             deleted.append(&mut self.delete_batch(batch, order, known)?);
         }
         Ok(deleted)
-    }
-
-    /// Returns the space of deleted chunks to the disk.
-    ///
-    /// # Errors
-    /// Fails on a store error, without losing chunks.
-    pub fn compact_chunk_packs(&self) -> VolumeResult<()> {
-        let chunks = self.chunks()?;
-        // Packs with hardly any live chunks go first, which makes room on a full disk.
-        chunks.compact(99)?;
-        Ok(chunks.compact(DEAD_PERCENT_MAX)?)
     }
 
     fn delete_batch(
@@ -215,7 +183,7 @@ impl Volume {
             .spare_replicas(others, &mut checked, &mut unneeded, walk)?;
         let order = order.clone();
         let known = known.clone();
-        self.run_on_worker(move |worker| {
+        self.handles.worker.run(move |worker| {
             let v = worker.volume;
             let _eviction_guard = v.large.lock_for_eviction();
             let view = v.view();
@@ -223,13 +191,13 @@ impl Volume {
             if view.state.refs != order.view.state.refs {
                 return Ok(Vec::new());
             }
-            let mut needed = v.contents_in_use()?;
+            let mut needed = v.expiry.contents_in_use()?;
             let mut named = HashSet::new();
             visit_large_contents(v, Some(&order.view), &view, &mut |_, (sha256, head), _| {
                 named.insert(sha256);
                 needed.extend(head);
             })?;
-            let uploads = v.recent_uploads().into_iter();
+            let uploads = v.expiry.recent_uploads().into_iter();
             named.extend(
                 uploads.filter_map(|(sha256, ms)| (ms >= order.decided_ms).then_some(sha256)),
             );
@@ -241,11 +209,44 @@ impl Volume {
             for head in &needed {
                 walk(&v.large, head, &mut |chunk| _ = unneeded.remove(&chunk.id))?;
             }
-            let others = [known(), v.large_files().retained_files()].concat();
-            v.large_files()
+            let others = [known(), v.large.retained_files()].concat();
+            v.large
                 .spare_replicas(others, &mut checked, &mut unneeded, walk)?;
-            v.delete_checked(&batch, &unneeded)
+            v.large.delete_checked(&batch, &unneeded)
         })?
+    }
+}
+
+impl LargeFiles {
+    /// Returns the bytes of the stored chunks of a file that are not in `counted`, and adds the
+    /// chunks to `counted`.
+    ///
+    /// # Errors
+    /// Fails on a store error.
+    pub fn count_stored_bytes(
+        &self,
+        head: &Oid,
+        counted: &mut HashSet<ChunkId>,
+    ) -> VolumeResult<u64> {
+        let chunks = self.chunks()?;
+        let mut bytes = 0;
+        self.for_each_valid_chunk(head, &mut |ChunkRef { id, len }| {
+            if chunks.takes_space(&id) && counted.insert(id) {
+                bytes += u64::from(len);
+            }
+        })?;
+        Ok(bytes)
+    }
+
+    /// Returns the space of deleted chunks to the disk.
+    ///
+    /// # Errors
+    /// Fails on a store error, without losing chunks.
+    pub fn compact_chunk_packs(&self) -> VolumeResult<()> {
+        let chunks = self.chunks()?;
+        // Packs with hardly any live chunks go first, which makes room on a full disk.
+        chunks.compact(99)?;
+        Ok(chunks.compact(DEAD_PERCENT_MAX)?)
     }
 
     fn delete_checked(
@@ -256,16 +257,13 @@ impl Volume {
         let chunks = self.chunks()?;
         let mut deleted = Vec::new();
         for file in batch {
-            if self
-                .large
-                .remove_unless_open(&file.sha256, || self.large.remove_container(file, unneeded))?
-            {
+            if self.remove_unless_open(&file.sha256, || self.remove_container(file, unneeded))? {
                 deleted.push(file.head);
             }
         }
         chunks.remove_without_compacting(&unneeded.iter().copied().collect::<Vec<_>>());
         chunks.flush()?;
-        self.large.mark_cached(&deleted)?;
+        self.mark_cached(&deleted)?;
         Ok(deleted)
     }
 }

@@ -32,14 +32,6 @@ use crate::large::evict::KnownFilesFn;
 use crate::{Volume, VolumeResult};
 
 impl Volume {
-    /// Returns the cuts and purges of the view.
-    ///
-    /// # Errors
-    /// Fails if a note cannot be read.
-    pub fn removals(&self) -> VolumeResult<Arc<HistoryRemovals>> {
-        self.remover.removals()
-    }
-
     /// Finds the cut that `rule` asks for at `now_ms`, and that passes none of `mirrors`. The point
     /// lies within each of `limits`: the expired commits of other members.
     ///
@@ -53,8 +45,9 @@ impl Volume {
         limits: &[VersionVector],
     ) -> VolumeResult<CutPlan> {
         // Only on the worker do the view and the removals belong together.
-        let (view, removals) =
-            self.run_on_worker(|worker| (worker.volume.view(), worker.volume.removals()))?;
+        let (view, removals) = self
+            .work
+            .run(|worker| (worker.volume.view(), worker.volume.remover.removals()))?;
         self.remover
             .plan_cut(view, removals?, rule, now_ms, mirrors, limits)
     }
@@ -80,7 +73,8 @@ impl Volume {
             return Ok(false);
         }
         self.store.require_backup_of_view()?;
-        self.run_on_worker(move |worker| worker.volume.remover.commit_cut(worker, &planned, kept))?
+        self.work
+            .run(move |worker| worker.volume.remover.commit_cut(worker, &planned, kept))?
     }
 
     /// Commits the writes to the selected path, and lists what a purge would remove.
@@ -100,19 +94,17 @@ impl Volume {
     pub fn commit_purge(&self, selection: PurgeSelection, plan: PurgePlan) -> VolumeResult<bool> {
         self.store.require_backup_of_view()?;
         let commit = move |worker: &mut VolumeWorker<'_>| {
-            worker
-                .volume
-                .remover
-                .commit_purge(worker, &selection, &plan)
+            let remover = &worker.volume.remover;
+            remover.commit_purge(worker, &selection, &plan)
         };
         // Nodes apply a purge as it arrives, so it cannot wait for the voters.
-        let done = self.ordered().commit_with(BTreeSet::new(), commit).map_err(|error| match error {
+        let done = self.ordered.commit_with(BTreeSet::new(), commit).map_err(|error| match error {
             VolumeError::NeedsLeases(_) => VolumeError::BreaksOrder(
                 "the purge would remove a current file of an ordered directory; delete or replace that file first".to_owned(),
             ),
             other => other,
         });
-        self.wait_for_invalidations();
+        self.mounts.wait_until_applied();
         done
     }
 
@@ -121,7 +113,8 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error, without any effect.
     pub fn commit_findings(&self, versions: BTreeSet<UnlistedVersion>) -> VolumeResult<()> {
-        self.run_on_worker(|worker| worker.volume.remover.commit_findings(worker, versions))?
+        self.work
+            .run(|worker| worker.volume.remover.commit_findings(worker, versions))?
     }
 
     /// Commits that this node has brought the volume back from a backup. No later purge or cut of the former cell is
@@ -130,7 +123,8 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error, without any effect.
     pub fn commit_rescue(&self) -> VolumeResult<()> {
-        self.run_on_worker(|worker| worker.volume.remover.commit_rescue(worker))?
+        self.work
+            .run(|worker| worker.volume.remover.commit_rescue(worker))?
     }
 
     /// Returns whether the repository has objects that a cut or purge removes.
@@ -156,7 +150,9 @@ impl Volume {
         let _no_repack = prune::lock(&self.repo);
         self.remover.forget_awaited_room();
         let expected = removals.clone();
-        let begin = self.run_on_worker(move |worker| worker.begin_prune_phase(&expected))??;
+        let begin = self
+            .work
+            .run(move |worker| worker.begin_prune_phase(&expected))??;
         let Some((view, journal_start)) = begin else {
             return Ok(false);
         };
@@ -170,9 +166,8 @@ impl Volume {
             Ok(()) | Err(VolumeError::Uncommitted(_)) => {}
             Err(error) => return Err(error),
         }
-        self.run_on_worker(move |worker| {
-            worker.finish_prune(prune, journal_start, &known, &permit)
-        })?
+        self.work
+            .run(move |worker| worker.finish_prune(prune, journal_start, &known, &permit))?
     }
 
     /// Lists the content that the inode table may still read. A later commit can need that of open files.
@@ -267,6 +262,20 @@ impl Volume {
         }
         Ok(())
     }
+
+    /// Fails if a version was purged, or is a large file that has expired and is not completely on this node.
+    ///
+    /// # Errors
+    /// Fails with [`VolumeError::Purged`] or [`VolumeError::Expired`], or on a store error.
+    pub fn check_readable(&self, kind: FileKind, blob: Oid) -> VolumeResult<()> {
+        self.remover.check_not_purged(kind, blob)?;
+        let has_expired = kind == FileKind::Large && self.large.has_expired(&blob);
+        if has_expired && !self.large.missing_chunks(&blob, 1)?.is_empty() {
+            Err(VolumeError::Expired)
+        } else {
+            Ok(())
+        }
+    }
 }
 
 impl VolumeWorker<'_> {
@@ -299,9 +308,9 @@ impl VolumeWorker<'_> {
             return Ok(false);
         };
         let volume = self.volume;
-        let large = [known(), volume.large_files().retained_files()].concat();
+        let large = [known(), volume.large.retained_files()].concat();
         let tips = prune.mark_rest(&view, &large)?;
-        prune.mark_proposals(&view, &volume.ordered().proposed_heads())?;
+        prune.mark_proposals(&view, &volume.ordered.proposed_heads())?;
         prune.mark_used(&view, &volume.used_contents())?;
         // A file that cannot be committed keeps the old segments.
         if volume.journal.first() < journal_start {
@@ -314,23 +323,17 @@ impl VolumeWorker<'_> {
             .settle(&view, &tips, |id| prune.keeps_whole(id))?;
         // A failed deletion may have removed some objects, so the caches go in any case.
         let deleted = prune.delete(permit);
-        volume
-            .large_files()
-            .forget_reported_view(|id| prune.keeps(id));
+        volume.large.forget_reported_view(|id| prune.keeps(id));
         volume.pushes.forget_pruned(&prune.removals)?;
         deleted?;
 
         // No later purge can name a version that a cut has removed, so its copies must go now.
         let mut erased = prune.erased_blobs();
         volume.release_pruned_overlays(&erased, &prune)?;
-        erased.extend(
-            volume
-                .list_cache_files()
-                .iter()
-                .filter(|id| !prune.keeps(id)),
-        );
-        volume.sweep_overlays();
-        volume.drop_cached_blobs(&erased)?;
+        let cached = volume.blobs.list_cache_files();
+        erased.extend(cached.iter().filter(|id| !prune.keeps(id)));
+        volume.contents.sweep_overlays();
+        volume.blobs.drop_cached_blobs(&erased)?;
         prune.finish().map(|()| true)
     }
 }

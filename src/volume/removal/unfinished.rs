@@ -80,9 +80,9 @@ impl RemovalWriter for VolumeWorker<'_> {
 
         let stale = unlink(volume, &mut table, file.ino)?;
         drop(table);
-        volume.invalidate_mounts(None, stale);
-        volume.wake();
-        Ok(volume.journal().sync(volume.journal().last())?)
+        volume.mounts.invalidate(None, &stale);
+        volume.work.wake();
+        Ok(volume.journal.sync(volume.journal.last())?)
     }
 }
 
@@ -111,7 +111,7 @@ fn list_files(volume: &Volume) -> Vec<UnfinishedFile> {
         }
     }
     drop(table);
-    volume.invalidate_mounts(None, stale);
+    volume.mounts.invalidate(None, &stale);
     files
 }
 

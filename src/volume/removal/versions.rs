@@ -280,7 +280,7 @@ impl VersionIndex {
                 self.lifetime_mut(id, sha256, head).is_current = is_current;
             },
         )?;
-        let removals = volume.removals()?;
+        let removals = volume.remover.removals()?;
         if !removals.points.is_empty() {
             self.end_cut_off_lifetimes(&removals);
         }

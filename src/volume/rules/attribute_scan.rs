@@ -67,7 +67,7 @@ impl AttributeScanner {
                         return by_tree.get(&entry.id).copied();
                     }
                     // A large file is a short pointer here.
-                    let len = volume.repo().size(&entry.id).ok();
+                    let len = volume.repo.size(&entry.id).ok();
                     len.filter(|len| *len > MEDIA_THRESHOLD_BYTES)
                 };
                 Ok(entries

@@ -21,6 +21,7 @@ use cellfs_base::limit::SMALL_FILE_BYTES_MAX;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
 use cellfs_base::sync::lock;
+use cellfs_commits::store::VolumeStore;
 use cellfs_model::merge::visible::{self, EntryRole};
 use cellfs_model::record::model::FileKind;
 use gix_glob::Pattern;
@@ -31,9 +32,11 @@ use crate::error::VolumeError;
 use crate::history::paths::ViewPathResolver;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::{InodeContent, InodeNumber};
-use crate::inodes::inode_table::{InodeTable, memory};
-use crate::local::{LeavingFile, LocalParent, StagedFile, local_error};
-use crate::{Volume, VolumeResult};
+use crate::inodes::inode_table::{InodeTable, LookupContext, memory};
+use crate::inodes::shared_table::SharedInodeTable;
+use crate::large::contents::FileContents;
+use crate::local::{LeavingFile, LocalParent, LocalTree, StagedFile, local_error};
+use crate::{PartHandles, VolumeResult};
 
 pub(super) const LOCAL_RULES_FILE: &str = ".cellfsignore";
 static FILE_NAME: LazyLock<EntryName> =
@@ -53,21 +56,16 @@ pub struct LocalEntry {
     pub hides_replicated: bool,
 }
 
-/// What earlier decisions have found out.
+/// Applies the `.cellfsignore` files, and remembers what earlier decisions have found out.
 #[derive(Debug)]
-pub(crate) struct IgnoreCache {
+pub struct LocalRules {
+    store: Arc<VolumeStore>,
+    table: Arc<SharedInodeTable>,
+    contents: Arc<FileContents>,
+    local: Arc<LocalTree>,
     /// Directories that have no `.cellfsignore` in the view with the given trie of names.
     without_file: Mutex<(Option<Oid>, HashSet<InodeNumber>)>,
     parsed: Mutex<LruCache<blake3::Hash, Arc<Vec<Pattern>>>>,
-}
-
-impl Default for IgnoreCache {
-    fn default() -> Self {
-        Self {
-            without_file: Mutex::default(),
-            parsed: Mutex::new(LruCache::new(PARSED_FILES_MAX)),
-        }
-    }
 }
 
 /// The patterns of one file, and the number of names in the path of its directory.
@@ -92,7 +90,22 @@ pub fn linked_name(target: &[u8]) -> Option<EntryName> {
     EntryName::new(target.strip_prefix(b"./").unwrap_or(target)).ok()
 }
 
-impl Volume {
+impl LocalRules {
+    pub(crate) fn new(
+        handles: PartHandles,
+        contents: Arc<FileContents>,
+        local: Arc<LocalTree>,
+    ) -> Self {
+        Self {
+            store: handles.store,
+            table: handles.table,
+            contents,
+            local,
+            without_file: Mutex::default(),
+            parsed: Mutex::new(LruCache::new(PARSED_FILES_MAX)),
+        }
+    }
+
     /// Returns whether a new entry in the replicated directory `dir` is to stay on this node.
     ///
     /// # Errors
@@ -119,11 +132,11 @@ impl Volume {
     ///
     /// # Errors
     /// Fails on an I/O or object store error.
-    pub fn local_entries(&self) -> VolumeResult<Vec<LocalEntry>> {
+    pub fn entries(&self) -> VolumeResult<Vec<LocalEntry>> {
         let parents = self.local.parents();
         let mut entries = Vec::new();
-        let view = self.view();
-        let mut paths = ViewPathResolver::new(self, &view);
+        let view = self.store.view();
+        let mut paths = ViewPathResolver::new(&self.store, &view);
         for id in parents {
             let dir = match paths.path(id)? {
                 Some(path) => VolumePath::new(&path).ok(),
@@ -133,7 +146,7 @@ impl Volume {
             for entry in listing.into_iter().flatten() {
                 let entry = entry.map_err(local_error)?;
                 let name = EntryName::new(entry.file_name().as_bytes())?;
-                let replicated = view.state.files_at(self.source(&view), id, &name)?;
+                let replicated = view.state.files_at(self.store.source(&view), id, &name)?;
                 entries.push(LocalEntry {
                     path: dir.as_ref().map(|dir| dir.join(&name)),
                     stored_at: entry.path(),
@@ -145,32 +158,32 @@ impl Volume {
         Ok(entries)
     }
 
-    /// Lists the paths of the [`Self::local_entries`] that have one.
-    pub fn local_paths(&self) -> VolumeResult<Vec<VolumePath>> {
-        let entries = self.local_entries()?.into_iter();
+    /// Lists the paths of the [`Self::entries`] that have one.
+    pub fn paths(&self) -> VolumeResult<Vec<VolumePath>> {
+        let entries = self.entries()?.into_iter();
         Ok(entries.filter_map(|entry| entry.path).collect())
     }
 
     /// Returns the path of a directory that the folder shows although an earlier view lacked it.
     fn uncommitted_path(&self, id: FileId) -> Option<VolumePath> {
-        let table = self.lock();
+        let table = self.table.lock();
         let inode = table.inodes.get(table.by_id.get(&id)?)?;
         let is_committed = || {
-            let record = table.view.state.record(self.source(&table.view), id);
+            let record = table.view.state.record(self.store.source(&table.view), id);
             record.is_ok_and(|read| read.is_some_and(|record| record.is_visible()))
         };
         let is_on_its_way = inode.is_new || table.uncommitted.is_committing(inode.ino);
         let is_shown = !inode.removed && (is_on_its_way || is_committed());
-        is_shown.then(|| VolumePath::from_names(&table.path_of(inode.ino)))
+        is_shown.then(|| VolumePath::from_names(&table.inodes.path_of(inode.ino)))
     }
 
     /// Copies or links replicated content into the local tree, where the content has no name yet.
     pub(crate) fn stage_local_file(&self, source: InodeContent) -> VolumeResult<StagedFile> {
         if let Some(file) = source.overlay().filter(|overlay| overlay.loan().is_some()) {
-            self.thaw_overlay(file)?;
+            self.contents.thaw_overlay(file)?;
         }
-        self.local
-            .stage(source, &|content, at, len| self.read(content, at, len))
+        let read = |content: &InodeContent, at, len| self.contents.read(content, at, len);
+        self.local.stage(source, &read)
     }
 
     /// Copies a local file into content for the inode table. An overlay file is synced.
@@ -178,18 +191,18 @@ impl Volume {
         if file.metadata.len() <= SMALL_FILE_BYTES_MAX {
             return file.read().map(memory);
         }
-        let copy = self.copy_to_overlay(&memory(Vec::new()))?;
+        let copy = self.contents.copy_to_overlay(&memory(Vec::new()))?;
         let writer = copy.writer()?;
         file.copy_to(&writer)?;
         // Recovery takes the time from the overlay file.
         writer.set_modified(file.metadata.modified()?)?;
-        self.sync_overlay(&copy)?;
+        self.contents.sync_overlay(&copy)?;
         Ok(InodeContent::Overlay(copy))
     }
 
     /// Returns whether any `.cellfsignore` applies to the replicated directory `dir`.
     pub(crate) fn has_ignore_rules(&self, dir: InodeNumber) -> bool {
-        let found = self.ignore_files_above(&mut self.lock(), dir);
+        let found = self.ignore_files_above(&mut self.table.lock(), dir);
         !found.is_ok_and(|files| files.is_empty())
     }
 
@@ -213,13 +226,13 @@ impl Volume {
     }
 
     fn match_rules(&self, dir: InodeNumber, name: &EntryName, is_dir: bool) -> VolumeResult<bool> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let contents = self.ignore_files_above(&mut table, dir)?;
         if contents.is_empty() {
             return Ok(false);
         }
 
-        let mut names = table.path_of(dir);
+        let mut names = table.inodes.path_of(dir);
         drop(table);
         let mut files = Vec::new();
         for (height, content) in contents {
@@ -237,7 +250,7 @@ impl Volume {
         table: &mut InodeTable,
         dir: InodeNumber,
     ) -> VolumeResult<Vec<InodeContent>> {
-        let mut cache = lock(&self.ignore_cache.without_file);
+        let mut cache = lock(&self.without_file);
         let (names, dirs) = &mut *cache;
         if names.replace(table.view.state.names) != Some(table.view.state.names) {
             dirs.clear();
@@ -247,16 +260,17 @@ impl Volume {
         if follows_view && dirs.contains(&dir) {
             return Ok(Vec::new());
         }
-        let Some(ino) = table.child(self.cx(), dir, &FILE_NAME)? else {
+        let Some(ino) = table.child(LookupContext::of(&self.store), dir, &FILE_NAME)? else {
             dirs.extend(follows_view.then_some(dir));
             return Ok(Vec::new());
         };
         let mut contents = Vec::from_iter(self.rules_content(table, dir, ino)?);
         let view = &table.view;
         let dirs = &table.inode(dir)?.shown.dirs;
-        for entry in visible::entries_for_name(self.source(view), &view.state, dirs, &FILE_NAME)? {
+        let records = self.store.source(view);
+        for entry in visible::entries_for_name(records, &view.state, dirs, &FILE_NAME)? {
             if entry.role != EntryRole::Main && entry.kind.posix_kind() == FileKind::File {
-                contents.push(table.data_of(self.cx(), &entry)?);
+                contents.push(table.data_of(LookupContext::of(&self.store), &entry)?);
             }
         }
         table.drop_if_idle(ino);
@@ -273,9 +287,10 @@ impl Volume {
         let is_link = table.inode(ino)?.kind == FileKind::Symlink;
         let mut file = ino;
         if is_link {
-            let target = self.read(&table.inode(ino)?.data, 0, FILE_BYTES_MAX)?;
+            let link = &table.inode(ino)?.data;
+            let target = self.contents.read(link, 0, FILE_BYTES_MAX)?;
             let name = linked_name(&target).ok_or(VolumeError::Invalid(UNREADABLE))?;
-            let found = table.child(self.cx(), dir, &name)?;
+            let found = table.child(LookupContext::of(&self.store), dir, &name)?;
             file = found.ok_or(VolumeError::Invalid(UNREADABLE))?;
         }
         table.detect_writes(file);
@@ -293,9 +308,8 @@ impl Volume {
             tracing::warn!("cannot create entries below a .cellfsignore of more than 1 MiB");
             return Err(VolumeError::TooLarge(FILE_BYTES_MAX.into()));
         }
-        let text = self
-            .large
-            .retry_with_fetch(|| self.read(content, 0, FILE_BYTES_MAX))?;
+        let read = || self.contents.read(content, 0, FILE_BYTES_MAX);
+        let text = self.contents.large.retry_with_fetch(read)?;
         let parse = || {
             let text = decode_rules(&text).map_err(|why| {
                 tracing::warn!("cannot create entries below a .cellfsignore: {why}");
@@ -304,7 +318,7 @@ impl Volume {
             let lines = gix_ignore::parse(&text, false);
             VolumeResult::Ok(Arc::new(lines.map(|line| line.0).collect()))
         };
-        let mut parsed = lock(&self.ignore_cache.parsed);
+        let mut parsed = lock(&self.parsed);
         parsed
             .try_get_or_insert(blake3::hash(&text), parse)
             .cloned()

@@ -1,7 +1,7 @@
-//! Stops the writes of single mounts, while a command replaces their folders by plain files.
+//! Stops writes: on a read-only member, on a node that leaves, and in single mounts.
 //!
-//! The command holds a shared lock on the volume's directory. A refused write first tests that lock, so a folder takes
-//! writes again in the instant in which the command fails or is killed. Threads: any.
+//! A command that replaces a mount's folder by plain files holds a shared lock on the volume's directory. A refused write
+//! first tests that lock, so a folder takes writes again in the instant in which the command fails or is killed. Threads: any.
 
 use std::collections::HashMap;
 use std::fs::{File, TryLockError};
@@ -22,9 +22,13 @@ enum WriteStop {
     ForGood,
 }
 
-/// The mounts of a volume that refuse writes.
+/// The reasons for which a volume or one of its mounts refuses writes.
 #[derive(Debug, Default)]
 pub struct WriteStops {
+    /// Set on a read-only member, whose commits no other node would accept.
+    refuses_commits: AtomicBool,
+    /// Set while the node hands its last writes over.
+    is_sealed: AtomicBool,
     /// Spares each write the mutex, until the first stop.
     was_used: AtomicBool,
     by_mount: Mutex<HashMap<MountId, WriteStop>>,
@@ -53,6 +57,33 @@ impl WriteStops {
             return Err(VolumeError::ReadOnly);
         }
         Ok(())
+    }
+
+    /// Makes every later write and commit fail with [`VolumeError::ReadOnly`].
+    pub fn refuse_commits(&self) {
+        self.refuses_commits.store(true, Ordering::Release);
+    }
+
+    /// Makes writes and `fsync` in the volume's folders fail, or work again. Files stay open after an
+    /// unmount, and a node that leaves must not acknowledge what no member will get.
+    pub fn set_sealed(&self, is_sealed: bool) {
+        self.is_sealed.store(is_sealed, Ordering::SeqCst);
+    }
+
+    pub(crate) fn check_not_sealed(&self) -> VolumeResult<()> {
+        if self.is_sealed.load(Ordering::SeqCst) {
+            Err(VolumeError::ReadOnly)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(crate) fn require_commits(&self) -> VolumeResult<()> {
+        if self.refuses_commits.load(Ordering::Acquire) {
+            Err(VolumeError::ReadOnly)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -95,7 +126,7 @@ pub fn find_written_file(volume: &Volume) -> Option<String> {
         path.map_or_else(|| "a file".to_owned(), |path| path.to_string())
     });
     drop(table);
-    replicated.or_else(|| volume.local().find_written_file())
+    replicated.or_else(|| volume.local.find_written_file())
 }
 
 #[cfg(test)]

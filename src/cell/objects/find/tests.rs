@@ -105,7 +105,7 @@ fn truncated_or_corrupt_manifest_is_rejected() {
         }
         let head = take(&bytes).unwrap();
         assert_eq!(head.len, pieces as u64 * 100_000);
-        let repo = &**volume.repo();
+        let repo = &*volume.repo;
         let mut get = |id: &Oid, kind| {
             let kind = match kind {
                 ManifestNodeKind::Blob => ObjectKind::Blob,

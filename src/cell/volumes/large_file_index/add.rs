@@ -76,10 +76,10 @@ impl LargeFileIndex {
             return self.store_as_container(chunked_file, path);
         }
         let file = File::open(&path).map_err(failed("read the received file"))?;
-        let _lease = self.volume.repo().lease();
+        let _lease = self.volume.repo.lease();
         let head = self.store_manifest(chunked_file)?;
-        let _eviction_guard = self.volume.large_files().block_eviction();
-        self.volume.note_upload(head.sha256);
+        let _eviction_guard = self.volume.large.block_eviction();
+        self.volume.expiry.note_upload(head.sha256);
         self.insert_verified(head)?;
         self.mark_retained(&head)?;
         self.store_chunks(&file, chunked_file)?;
@@ -128,10 +128,10 @@ impl LargeFileIndex {
     /// Fetches the first missing chunk, to confirm that a peer can serve the file.
     pub fn probe_peers(&self, head: &ManifestHead) -> Result<(), LargeFileIndexError> {
         let id = head_id(head);
-        match self.volume.large_files().missing_chunks(&id, 1)?.first() {
+        match self.volume.large.missing_chunks(&id, 1)?.first() {
             Some(p) => Ok(self
                 .volume
-                .large_files()
+                .large
                 .fetch_range(&id, p.at..p.at + u64::from(p.chunk.len))?),
             None => Ok(()),
         }

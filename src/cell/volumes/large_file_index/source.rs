@@ -119,7 +119,7 @@ impl ContentReader for ChunkedSource {
                 .next(&mut |id, kind| index.read_manifest_node(id, kind));
             let place = next.map_err(io::Error::other)?;
             let place = place.ok_or(io::ErrorKind::UnexpectedEof)?;
-            let large = index.volume.large_files();
+            let large = &index.volume.large;
             let bytes = large.retry_with_fetch(|| self.read_chunk(&place));
             let bytes = bytes.map_err(|error| self.explain_failure(error))?;
             if bytes.len() != place.chunk.len as usize {

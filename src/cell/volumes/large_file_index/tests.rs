@@ -344,7 +344,7 @@ fn manifest_with_wrong_sha256_is_not_indexed() {
         sha256: claimed,
         ..truth
     };
-    let repo = index.volume.repo();
+    let repo = &index.volume.repo;
     repo.put(ObjectKind::Blob, lie.encode()).unwrap();
     let checked = index.fetch_and_verify(&lie);
     assert!(matches!(checked, Err(LargeFileIndexError::HashMismatch(s)) if s == claimed));

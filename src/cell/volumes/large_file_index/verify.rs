@@ -67,7 +67,7 @@ impl LargeFileIndex {
         // The manifest of a very recent commit may not be indexed yet.
         if let Some(list) = self.chunks.container_head(sha256)
             && !candidates.iter().any(|h| head_id(h) == list)
-            && let Ok(head) = self.volume.large_files().manifest_head(&list)
+            && let Ok(head) = self.volume.large.manifest_head(&list)
             && !self.heads().refuted.contains(&head)
         {
             candidates.push(head);
@@ -119,8 +119,8 @@ impl LargeFileIndex {
     ) -> Result<LocalAvailability, LargeFileIndexError> {
         {
             // The client's push will rely on the content, even if the content has expired.
-            let _eviction_guard = self.volume.large_files().block_eviction();
-            self.volume.note_upload(*sha256);
+            let _eviction_guard = self.volume.large.block_eviction();
+            self.volume.expiry.note_upload(*sha256);
         }
         while let Some(head) = self.select_manifest(sha256)? {
             if self.is_verified(&head) {

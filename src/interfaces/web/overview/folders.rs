@@ -25,8 +25,8 @@ async fn describe_size(request: &PageRequest, id: &VolumeName) -> String {
     if request.gateway.events.volumes.is_awaited(id) {
         return "Not received yet".to_owned();
     }
-    let quota = volume.limits().current().quota;
-    let count = tasks::spawn_blocking(move || volume.limits().count_usage());
+    let quota = volume.limits.current().quota;
+    let count = tasks::spawn_blocking(move || volume.limits.count_usage());
     match (tokio::time::timeout(COUNT_PATIENCE, count).await, quota) {
         (Ok(Ok(Ok(used))), None) => format_bytes(used),
         (Ok(Ok(Ok(used))), Some(quota)) => {

@@ -44,7 +44,7 @@ pub(crate) fn take_batch(
 
     let mut leases = table.uncommitted_leases();
     leases.retain(|_| branch == CommitBranch::Ordered);
-    let upto = volume.journal().last();
+    let upto = volume.journal.last();
     let mut batch = CommitBatch {
         stamp,
         births: 0,
@@ -102,8 +102,7 @@ fn take_content(
     batch.detached |= i.place.is_none();
     let mut prehashed = None;
     if let InodeContent::Overlay(s) = &i.data {
-        let is_idle =
-            i.writers == 0 && volume.large_files().qualifies_as_container(i.kind, &i.data);
+        let is_idle = i.writers == 0 && volume.large.qualifies_as_container(i.kind, &i.data);
         // A file in use cannot be frozen, and is chunked into packs instead.
         if !(is_idle && s.try_freeze()) {
             prehashed = s.take_prehash();

@@ -30,8 +30,10 @@ struct StoredMerge {
 
 pub(super) fn read(volume: &Volume) -> VolumeResult<Vec<UncorrectedMerge>> {
     let stored: Option<Vec<StoredMerge>> = FILE_FORMAT.read(&volume.dir().join(FILE))?;
-    let view_of =
-        |heads: &[MergedHead]| volume.view_of(&Vec::from_iter(heads.iter().map(|head| head.0)));
+    let view_of = |heads: &[MergedHead]| {
+        let ids = Vec::from_iter(heads.iter().map(|head| head.0));
+        volume.store.view_of(&ids)
+    };
     let mut merges = Vec::new();
     for merge in stored.unwrap_or_default() {
         let base = view_of(&merge.base)?;

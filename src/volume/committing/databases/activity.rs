@@ -49,7 +49,8 @@ impl InodeTable {
     ) {
         if lock.excludes_from(CHECKPOINT_BYTE)
             && is_shared_memory(name)
-            && let Some(ino) = database_name(name).and_then(|name| self.bound_inode(dir, &name))
+            && let Some(ino) =
+                database_name(name).and_then(|name| self.inodes.bound_inode(dir, &name))
         {
             self.update_activity(ino, |activity, has_log| activity.applies_log |= has_log);
         }
@@ -77,7 +78,8 @@ impl InodeTable {
     pub(crate) fn note_log_end(&mut self, log: InodeNumber) {
         if !self.databases.open.is_empty()
             && let Some((dir, name)) = self.inodes.get(&log).and_then(|log| log.place.as_ref())
-            && let Some(ino) = database_name(name).and_then(|name| self.bound_inode(*dir, &name))
+            && let Some(ino) =
+                database_name(name).and_then(|name| self.inodes.bound_inode(*dir, &name))
         {
             // A log that is being removed is no longer among the database's files.
             self.detect_writes(log);

@@ -15,7 +15,7 @@ use crate::Volume;
 use crate::committing::{capture, damaged_edits};
 use crate::inodes::inode::VolumeInode;
 use crate::inodes::inode_table::InodeTable;
-use crate::inodes::uncommitted::DirtyState;
+use crate::inodes::uncommitted::{DirtyState, UncommittedWrites};
 
 /// An open file stays for a further [`OPEN_PATIENCE`] per this many bytes, because a commit reads all of it.
 const OPEN_PATIENCE_BYTES: u64 = 64 << 20;
@@ -26,10 +26,10 @@ fn is_finished(inode: &VolumeInode, dirty: &DirtyState) -> bool {
     dirty.is_flushed || inode.writers == 0
 }
 
-impl InodeTable {
+impl UncommittedWrites {
     /// Returns whether an inode has content that its writer no longer holds back.
     pub(crate) fn is_due(&self, inode: &VolumeInode, now: Instant) -> bool {
-        let Some(dirty) = self.uncommitted.dirty(inode.ino) else {
+        let Some(dirty) = self.dirty(inode.ino) else {
             return false;
         };
         let factor = u32::try_from(1 + inode.data.len() / OPEN_PATIENCE_BYTES).unwrap_or(u32::MAX);
@@ -66,7 +66,7 @@ fn describe_content(
 ) -> Option<DirtyContent> {
     let dirty = table.uncommitted.dirty(inode.ino)?;
     let mut reasons = Vec::new();
-    if inode.data.len() > volume.large_files().file_bytes_max() {
+    if inode.data.len() > volume.large.file_bytes_max() {
         reasons.push(StayReason::TooLarge);
     }
     if damaged_edits::is_held_back(inode) {
@@ -76,7 +76,7 @@ fn describe_content(
         reasons.push(StayReason::ChangingTooFast);
     }
     reasons.extend(find_wait(table, inode, now));
-    if !table.is_due(inode, now) {
+    if !table.uncommitted.is_due(inode, now) {
         reasons.push(if dirty.was_closed {
             StayReason::Reopened
         } else {
@@ -86,7 +86,8 @@ fn describe_content(
 
     // After writing a pack, git moves refs and deletes loose objects. Those changes must not
     // overtake the pack while it is hashed in the background. A wrong guess only lets the worker hash a file.
-    let is_relied_on = || is_finished(inode, dirty) && may_be_object(&table.path_of(inode.ino));
+    let is_relied_on =
+        || is_finished(inode, dirty) && may_be_object(&table.inodes.path_of(inode.ino));
     let can_lag = inode.data.is_in_overlay() && !is_relied_on();
     if can_lag && volume.needs_prehash(inode).is_some() {
         reasons.push(StayReason::Hashing);

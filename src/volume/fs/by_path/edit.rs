@@ -117,9 +117,9 @@ pub(super) fn edit_in(
 /// cannot be part of the plan, which runs on the worker.
 fn check_copy_source(volume: &Volume, path: &VolumePath) -> VolumeResult<()> {
     let view = volume.view();
-    for file in ViewPathResolver::new(volume, &view).large_files_below(path)? {
+    for file in ViewPathResolver::new(&volume.store, &view).large_files_below(path)? {
         for head in &file.heads {
-            volume.large_files().check_for_copy(head)?;
+            volume.large.check_for_copy(head)?;
         }
     }
     Ok(())
@@ -242,7 +242,7 @@ impl<'a> EditPlanner<'a> {
             stage,
             allocate,
             now: clock::now_ns(),
-            times: volume.commit_times().clone(),
+            times: volume.store.commit_times().clone(),
             is_confined,
             is_empty_volume: view.heads.is_empty(),
             changes: Vec::new(),

@@ -107,7 +107,7 @@ impl EditQueue {
         mode: CommitMode,
     ) -> PathResult<EditOutcome> {
         // A limit refuses a whole commit.
-        let is_unlimited = volume.limits().current() == VolumeLimits::default();
+        let is_unlimited = volume.limits.current() == VolumeLimits::default();
         let Some(change) = groupable_change(&request).filter(|_| is_unlimited) else {
             return edit_in(volume, request, mode);
         };

@@ -82,12 +82,12 @@ impl PathReader {
         let mut filter = None;
         if visibility == PathVisibility::Clone {
             if let Some(commit) = snapshot.plain_commit()
-                && !volume.export().unexported_objects(vec![commit])?.is_empty()
+                && !volume.export.unexported_objects(vec![commit])?.is_empty()
             {
                 return Err(HistoryError::NoSpec(at.unwrap_or_default().to_owned()).into());
             }
             let commits = snapshot.content_commits()?;
-            filter = Some(volume.export().clone_filter(&view, &commits)?);
+            filter = Some(volume.export.clone_filter(&view, &commits)?);
         }
         Ok(Self {
             view,

@@ -196,11 +196,11 @@ impl SavePlanner<'_> {
     }
 
     fn can_save(&self, old: &VisibleEntry) -> VolumeResult<bool> {
-        if !intent::is_plain_file(old) || self.volume.limits().current().is_protected {
+        if !intent::is_plain_file(old) || self.volume.limits.current().is_protected {
             return Ok(false);
         }
         // In an ordered directory nothing is merged, and other nodes must see a new file.
-        let mut leases = LeaseResolver::new(self.context(), &self.volume.ordered().directories())?;
+        let mut leases = LeaseResolver::new(self.context(), &self.volume.ordered.directories())?;
         let dir = old.parents.first().copied().unwrap_or(FileId::ROOT);
         Ok(leases.lease_of_directory(dir)?.is_none())
     }

@@ -112,7 +112,7 @@ impl TestVolume {
     }
 
     fn reader(&self) -> PathReader {
-        let history = VolumeHistory::new(self.0.repo().clone());
+        let history = VolumeHistory::new(self.0.repo.clone());
         PathReader::open(
             &self.0,
             history,

@@ -28,7 +28,7 @@ fn list_published_names(volume: &Volume) -> BTreeSet<String> {
     let tip = volume.publish_main().unwrap().unwrap().to_string();
     let out = Command::new("git")
         .args(["log", "-m", "--name-only", "--format=", &tip])
-        .current_dir(volume.repo().path())
+        .current_dir(volume.repo.path())
         .output()
         .unwrap();
     assert!(out.status.success(), "{out:?}");
@@ -50,7 +50,7 @@ fn a_node_that_only_receives_keeps_its_journal_short() {
         pull(&author, &receiver);
     }
     let began = Instant::now();
-    while receiver.journal().first() == 1 {
+    while receiver.journal.first() == 1 {
         assert!(
             began.elapsed() < Duration::from_secs(90),
             "the first segment stays"
@@ -82,10 +82,10 @@ fn queries_after_a_start_decode_only_the_commits_that_concern_them() {
         volume.flush_all().unwrap();
     }
     let now = history_tip(&volume.view());
-    let earlier_run = VolumeHistory::with_stored_index(volume.repo().clone());
+    let earlier_run = VolumeHistory::with_stored_index(volume.repo.clone());
     earlier_run.update_index(&now).unwrap();
 
-    let history = VolumeHistory::with_stored_index(volume.repo().clone());
+    let history = VolumeHistory::with_stored_index(volume.repo.clone());
     let log = history.file_log(&now, &VolumePath::new(b"old").unwrap(), 50);
     assert_eq!(log.unwrap().pop().unwrap().what, ["created"]);
     let query = DeletionQuery {
@@ -112,16 +112,16 @@ fn a_fetch_after_a_rest_reads_no_more_in_a_longer_history() {
         let dir = tempfile::tempdir().unwrap();
         let earlier_run = volume(dir.path(), 1);
         edit_notes(&earlier_run, 0..commits);
-        earlier_run.upkeep().prepare_fetch().unwrap();
+        earlier_run.upkeep.prepare_fetch().unwrap();
         edit_notes(&earlier_run, commits..commits + 3);
         // A node saves the times in a job, and its repack ends with its process.
         earlier_run.while_quiescent(|| ()).unwrap();
-        earlier_run.repo().save_commit_times().unwrap();
+        earlier_run.repo.save_commit_times().unwrap();
         earlier_run.stop().unwrap();
 
         let volume = volume(dir.path(), 1);
         volume.publish_main().unwrap().unwrap();
-        let reads = volume.repo().read_count();
+        let reads = volume.repo.read_count();
         volume.stop().unwrap();
         reads
     };
@@ -141,7 +141,7 @@ fn a_file_that_is_ignored_after_a_rest_is_in_no_published_commit() {
         edit_notes(&volume, 3..6);
         folder.unlink(ROOT_INO, b"password").unwrap();
         edit_notes(&volume, 6..9);
-        volume.upkeep().prepare_fetch().unwrap();
+        volume.upkeep.prepare_fetch().unwrap();
 
         let rule = if is_ignored { "password" } else { "other" };
         put(&folder, ".gitignore", rule);
@@ -176,7 +176,7 @@ fn the_running_list_of_large_files_equals_a_scan() {
         let dir = tempfile::tempdir().unwrap();
         let own = volume(&dir.path().join("own"), 1);
         let other = volume(&dir.path().join("other"), 2);
-        let large = own.large_files();
+        let large = &own.large;
         for _ in 0..30 {
             let retained = BTreeSet::from_iter(large.retained_files());
             match rng.u8(..6) {
@@ -231,7 +231,7 @@ fn an_index_of_versions_that_goes_on_from_a_saved_one_equals_a_new_one() {
     let dir = tempfile::tempdir().unwrap();
     let own = volume(&dir.path().join("own"), 1);
     let other = volume(&dir.path().join("other"), 2);
-    let saved = own.repo().path().join("derived/versions");
+    let saved = own.repo.path().join("derived/versions");
     let read_index = || {
         let mut index = VersionIndex::default();
         index.update(&own, &own.view()).unwrap();
@@ -262,7 +262,7 @@ fn an_index_of_versions_that_goes_on_from_a_saved_one_equals_a_new_one() {
 struct ReleaseRecorder(Mutex<Vec<u64>>);
 
 impl crate::CacheInvalidator for ReleaseRecorder {
-    fn invalidate(&self, _: &[crate::CacheInvalidation]) {}
+    fn invalidate(&self, _: &[crate::inodes::inode_table::CacheInvalidation]) {}
 
     fn release_inodes(&self, inodes: &[u64]) {
         self.0.lock().unwrap().extend(inodes);
@@ -275,12 +275,12 @@ fn many_new_inodes_make_the_kernel_forget_the_large_files_once() {
     let dir = tempfile::tempdir().unwrap();
     let volume = volume(dir.path(), 1);
     let kernel = Arc::new(ReleaseRecorder::default());
-    volume.watch(2, kernel.clone());
+    volume.mounts.add(2, kernel.clone());
     let folder = fs(&volume);
     put_bytes(&folder, "large", &testkit::noise(1, 110_000));
     volume.flush_all().unwrap();
     let release = || {
-        let _has_freed = volume.upkeep().release_idle_caches(usize::MAX);
+        let _has_freed = volume.upkeep.release_idle_caches(usize::MAX);
         std::mem::take(&mut *kernel.0.lock().unwrap())
     };
     assert_eq!(release(), [0; 0]);
@@ -298,7 +298,7 @@ fn the_inodes_beyond_a_share_are_the_least_recently_used_closed_ones() {
     let dir = tempfile::tempdir().unwrap();
     let volume = volume(dir.path(), 1);
     let kernel = Arc::new(ReleaseRecorder::default());
-    volume.watch(2, kernel.clone());
+    volume.mounts.add(2, kernel.clone());
     let folder = fs(&volume);
     let look_up = |number: usize| {
         let found = folder.lookup(ROOT_INO, number.to_string().as_bytes());
@@ -314,7 +314,7 @@ fn the_inodes_beyond_a_share_are_the_least_recently_used_closed_ones() {
     look_up(1);
 
     let release = |share| {
-        let _has_freed = volume.upkeep().release_idle_caches(share);
+        let _has_freed = volume.upkeep.release_idle_caches(share);
         let mut released = std::mem::take(&mut *kernel.0.lock().unwrap());
         released.sort_unstable();
         released
@@ -330,7 +330,7 @@ fn the_sync_of_a_directory_covers_a_renamed_file_whose_inode_was_forgotten() {
     let dir = tempfile::tempdir().unwrap();
     let volume = volume(dir.path(), 1);
     let kernel = Arc::new(ReleaseRecorder::default());
-    volume.watch(2, kernel.clone());
+    volume.mounts.add(2, kernel.clone());
     let folder = fs(&volume);
     put(&folder, ".gitattributes", "*.db level=all\n");
     for name in ["accounts.db", "notes.txt"] {
@@ -340,13 +340,13 @@ fn the_sync_of_a_directory_covers_a_renamed_file_whose_inode_was_forgotten() {
     volume.flush_all().unwrap();
     let renamed = walk(&folder, "accounts.db");
 
-    let _has_freed = volume.upkeep().release_idle_caches(0);
+    let _has_freed = volume.upkeep.release_idle_caches(0);
     let released = std::mem::take(&mut *kernel.0.lock().unwrap());
     assert!(released.contains(&renamed));
     for ino in released {
         volume.lock().forget(ino, u64::MAX);
     }
-    assert_eq!(volume.upkeep().count_inodes(), 1);
+    assert_eq!(volume.upkeep.count_inodes(), 1);
 
     // A sync that has not reached its level leaves the file to the next one.
     for _ in 0..2 {
@@ -354,8 +354,8 @@ fn the_sync_of_a_directory_covers_a_renamed_file_whose_inode_was_forgotten() {
         let sync = sync.unwrap().expect("the file has a level");
         assert_eq!(sync.list_arrived_inodes(), [renamed]);
         volume.lock().drop_if_idle(renamed);
-        assert_eq!(volume.upkeep().count_inodes(), 2);
+        assert_eq!(volume.upkeep.count_inodes(), 2);
         drop(sync);
-        assert_eq!(volume.upkeep().count_inodes(), 1);
+        assert_eq!(volume.upkeep.count_inodes(), 1);
     }
 }

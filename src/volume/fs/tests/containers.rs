@@ -165,7 +165,7 @@ fn readers_use_the_container_until_a_write() {
     let old = head(&v, "one");
     assert_eq!(head(&v, "two"), old);
     let reader = try_passthrough(&f, one, false).expect("by the file itself");
-    let sha256 = v.large_files().manifest_head(&old).unwrap().sha256;
+    let sha256 = v.large.manifest_head(&old).unwrap().sha256;
     let container = home.join(format!("chunks/containers/{sha256}.data"));
     let number = |m: std::fs::Metadata| m.ino();
     let same = number(reader.file().unwrap().metadata().unwrap());
@@ -197,11 +197,7 @@ fn readers_use_the_container_until_a_write() {
         v.flush_all().unwrap();
         is_contained(&v, one)
     });
-    let new = v
-        .large_files()
-        .manifest_head(&head(&v, "one"))
-        .unwrap()
-        .sha256;
+    let new = v.large.manifest_head(&head(&v, "one")).unwrap().sha256;
     assert!(home.join(format!("chunks/containers/{new}.data")).exists());
     assert!(bytes(&f, "one") == changed && bytes(&f, "two") == content);
     // Write through the daemon while a reader uses passthrough.
@@ -395,12 +391,12 @@ fn new_version_reports_the_version_it_replaces() {
     put_bytes(&fa, "other", &noise(32, LEN));
     a.flush_all().unwrap();
     pull_records(&a, &b);
-    let met = b.large_files().take_large_file_changes().unwrap().added;
+    let met = b.large.take_large_file_changes().unwrap().added;
     assert!(met.len() == 2 && met.iter().all(|m| m.replaces.is_none()));
     let met_after = |what: &str| {
         a.flush_all().unwrap();
         pull_records(&a, &b);
-        let met = b.large_files().take_large_file_changes().unwrap().added;
+        let met = b.large.take_large_file_changes().unwrap().added;
         let [m] = met[..] else {
             panic!("{what}: {met:?}");
         };

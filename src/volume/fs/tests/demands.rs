@@ -26,7 +26,7 @@ fn rename(folder: &VolumeFs, from: &str, to: &str) {
 
 fn is_committed(volume: &Volume, at: &str) -> bool {
     let view = volume.view();
-    let history = cellfs_past::VolumeHistory::new(volume.repo().clone());
+    let history = cellfs_past::VolumeHistory::new(volume.repo.clone());
     let snapshot = history.current_snapshot(&crate::fs::history_tip(&view));
     snapshot.find(&path(at)).unwrap().is_some()
 }
@@ -214,7 +214,7 @@ fn a_failed_correction_of_a_merge_is_shown_and_repeated() {
         } else {
             a.fails_corrections.store(false, Ordering::Release);
         }
-        a.wake();
+        a.work.wake();
         soon("the correction", || {
             is_committed(&a, "scan") && a.warnings().lines().is_empty()
         });

@@ -35,15 +35,12 @@ fn put_open(v: &Arc<Volume>, name: &str, bytes: &[u8]) -> InodeNumber {
 }
 
 fn is_container(v: &Volume, head: &Oid) -> bool {
-    let sha256 = v.large_files().manifest_head(head).unwrap().sha256;
+    let sha256 = v.large.manifest_head(head).unwrap().sha256;
     v.chunks().unwrap().container(&sha256).unwrap().is_some()
 }
 
 fn lacks(v: &Volume, head: &Oid) -> usize {
-    v.large_files()
-        .missing_chunks(head, usize::MAX)
-        .unwrap()
-        .len()
+    v.large.missing_chunks(head, usize::MAX).unwrap().len()
 }
 
 #[test]
@@ -60,27 +57,30 @@ fn eviction_keeps_chunks_shared_with_retained_files() {
     put_open(&v, "y", &y);
     let hx = head(&v, "x");
     let hy = head(&v, "y");
-    v.large_files().take_large_file_changes().unwrap();
+    v.large.take_large_file_changes().unwrap();
     let v = crash(&v, &root.path().join("v"), 1);
     let all = known(&[hx, hy]);
     assert!(is_container(&v, &hx) && !is_container(&v, &hy));
-    assert!(v.evict(vec![hx], &all).unwrap().is_empty(), "it counts");
+    assert!(
+        v.contents.evict(vec![hx], &all).unwrap().is_empty(),
+        "it counts"
+    );
     assert_eq!(lacks(&v, &hx), 0);
-    v.large_files().mark_cached(&[hx]).unwrap();
-    assert_eq!(v.evict(vec![hx], &all).unwrap(), [hx]);
+    v.large.mark_cached(&[hx]).unwrap();
+    assert_eq!(v.contents.evict(vec![hx], &all).unwrap(), [hx]);
     let gone = lacks(&v, &hx);
     assert!(gone > 0 && lacks(&v, &hy) == 0, "{gone}");
     // The result survives a crash, and eviction can be repeated.
     let v = crash(&v, &root.path().join("v"), 1);
     assert_eq!((lacks(&v, &hx), lacks(&v, &hy)), (gone, 0));
-    assert!(v.large_files().is_cached_only(&hx));
-    assert_eq!(v.evict(vec![hx], &all).unwrap(), [hx]);
+    assert!(v.large.is_cached_only(&hx));
+    assert_eq!(v.contents.evict(vec![hx], &all).unwrap(), [hx]);
     let f = fs(&v);
     assert!(bytes(&f, "y") == y);
     // A read fetches exactly the evicted chunks.
     let asked = connect_fetcher(&other, &v);
     let out = root.path().join("out");
-    v.large_files()
+    v.large
         .fetch_and_copy(&hx, &std::fs::File::create(&out).unwrap())
         .unwrap();
     assert!(std::fs::read(&out).unwrap() == x);
@@ -95,11 +95,11 @@ fn the_mark_of_an_interrupted_commit_does_not_stop_eviction() {
     put_bytes(&fs(&v), "x", &noise(5, LEN));
     v.flush_all().unwrap();
     let hx = head(&v, "x");
-    v.large_files().mark_retained(&Oid::from([7; 20])).unwrap();
+    v.large.mark_retained(&Oid::from([7; 20])).unwrap();
     let v = crash(&v, &root.path().join("v"), 1);
-    assert_eq!(v.large_files().retained_files(), [hx]);
-    v.large_files().mark_cached(&[hx]).unwrap();
-    assert_eq!(v.evict(vec![hx], &known(&[hx])).unwrap(), [hx]);
+    assert_eq!(v.large.retained_files(), [hx]);
+    v.large.mark_cached(&[hx]).unwrap();
+    assert_eq!(v.contents.evict(vec![hx], &known(&[hx])).unwrap(), [hx]);
     assert!(lacks(&v, &hx) > 0);
 }
 
@@ -127,13 +127,18 @@ fn open_file_is_not_evicted() {
     let OpenMode::Passthrough(open) = f.open_with_access(ino, access).unwrap() else {
         panic!("no container")
     };
-    v.large_files().mark_cached(&[hx]).unwrap();
-    assert!(v.evict(vec![hx], &known(&[hx])).unwrap().is_empty());
+    v.large.mark_cached(&[hx]).unwrap();
+    assert!(
+        v.contents
+            .evict(vec![hx], &known(&[hx]))
+            .unwrap()
+            .is_empty()
+    );
     assert_eq!(lacks(&v, &hx), 0);
     drop(open);
     f.release(ino, false);
     v.lock().inodes.remove(&ino);
-    assert_eq!(v.evict(vec![hx], &known(&[hx])).unwrap(), [hx]);
+    assert_eq!(v.contents.evict(vec![hx], &known(&[hx])).unwrap(), [hx]);
     assert!(lacks(&v, &hx) > 0);
 }
 
@@ -149,21 +154,21 @@ fn rewritten_content_is_retained_again() {
     v.flush_all().unwrap();
     let hx = head(&v, "x");
     // An outdated observation that the file was incomplete must not mark the file as cached.
-    v.large_files().mark_cached_unless_retained(&[hx]).unwrap();
-    assert!(!v.large_files().is_cached_only(&hx));
-    v.large_files().mark_cached(&[hx]).unwrap();
+    v.large.mark_cached_unless_retained(&[hx]).unwrap();
+    assert!(!v.large.is_cached_only(&hx));
+    v.large.mark_cached(&[hx]).unwrap();
     put_bytes(&f, "again", &content);
     v.flush_all().unwrap();
     assert_eq!(head(&v, "again"), hx);
     assert!(
-        !v.large_files().is_cached_only(&hx),
+        !v.large.is_cached_only(&hx),
         "nobody promised to keep this one"
     );
     v.stop().unwrap();
     drop((f, v));
     let v = volume(&home, 1);
-    assert!(!v.large_files().is_cached_only(&hx));
-    assert!(v.evict(vec![hx], &known(&[])).unwrap().is_empty());
+    assert!(!v.large.is_cached_only(&hx));
+    assert!(v.contents.evict(vec![hx], &known(&[])).unwrap().is_empty());
     assert!(bytes(&fs(&v), "again") == content);
 }
 
@@ -176,12 +181,12 @@ fn file_added_during_eviction_keeps_its_chunks() {
     put_bytes(&fs(&v), "x", &x);
     v.flush_all().unwrap();
     let hx = head(&v, "x");
-    v.large_files().take_large_file_changes().unwrap();
+    v.large.take_large_file_changes().unwrap();
     v.stop().unwrap();
     drop(v);
     let v = volume(&root.path().join("v"), 1);
-    v.large_files().take_large_file_changes().unwrap();
-    v.large_files().mark_cached(&[hx]).unwrap();
+    v.large.take_large_file_changes().unwrap();
+    v.large.mark_cached(&[hx]).unwrap();
     // Add a file between the two scans of the known files.
     let looked = Arc::new(AtomicUsize::new(0));
     let n = looked.clone();
@@ -193,7 +198,7 @@ fn file_added_during_eviction_keeps_its_chunks() {
         }
         Vec::new()
     });
-    assert_eq!(v.evict(vec![hx], &all).unwrap(), [hx]);
+    assert_eq!(v.contents.evict(vec![hx], &all).unwrap(), [hx]);
     assert_eq!(looked.load(Ordering::Relaxed), 2);
     assert!(lacks(&v, &hx) > 0);
     let hy = head(&v, "y");

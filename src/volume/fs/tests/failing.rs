@@ -19,7 +19,7 @@ pub(super) struct BrokenPackDir(Arc<Volume>);
 
 impl BrokenPackDir {
     pub(super) fn disk(v: &Arc<Volume>) -> Self {
-        let dir = v.repo().pack_dir();
+        let dir = v.repo.pack_dir();
         std::fs::rename(&dir, dir.with_extension("away")).unwrap();
         Self(v.clone())
     }
@@ -27,7 +27,7 @@ impl BrokenPackDir {
 
 impl Drop for BrokenPackDir {
     fn drop(&mut self) {
-        let dir = self.0.repo().pack_dir();
+        let dir = self.0.repo.pack_dir();
         std::fs::rename(dir.with_extension("away"), &dir).unwrap();
     }
 }
@@ -128,9 +128,9 @@ fn truncate_to_zero_is_a_single_journal_entry() {
     v.while_quiescent({
         let v = v.clone();
         move || {
-            let before = v.journal().last();
+            let before = v.journal.last();
             f.open(ino, true, true).unwrap();
-            assert_eq!(v.journal().last(), before + 1);
+            assert_eq!(v.journal.last(), before + 1);
             f.release(ino, true);
         }
     })
@@ -147,7 +147,7 @@ fn nothing_is_written_once_the_journal_is_poisoned() {
     let ino = walk(&f, "large");
     f.open(ino, true, false).unwrap();
     f.write(ino, 0, b"before").unwrap();
-    v.journal().poison("a test");
+    v.journal.poison("a test");
     // The write must fail even though overlay writes bypass the journal.
     let refused = f.write(ino, 0, b"after!").unwrap_err();
     assert!(refused.to_string().contains("poisoned"), "{refused}");
@@ -167,26 +167,26 @@ struct FullOnce<'a>(&'a Volume, AtomicBool);
 
 impl CommitStorage for FullOnce<'_> {
     fn hold(&self, pack: Vec<u8>, objects: ObjectBatch) -> VolumeResult<()> {
-        CommitStorage::hold(self.0.store(), pack, objects)
+        self.0.store.hold(pack, objects)
     }
 
     fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
-        CommitStorage::flush(self.0.store(), objects)
+        self.0.store.flush(objects)
     }
 
     fn append(&self, entry: &JournalEntry) -> VolumeResult<u64> {
         if matches!(entry, JournalEntry::Committed(_)) && !self.1.swap(true, Ordering::Relaxed) {
             return Err(JournalError::Full.into());
         }
-        self.0.store().append(entry)
+        self.0.store.append(entry)
     }
 
     fn last(&self) -> u64 {
-        CommitStorage::last(self.0.store())
+        self.0.store.last()
     }
 
     fn sync(&self, number: u64) -> VolumeResult<()> {
-        CommitStorage::sync(self.0.store(), number)
+        self.0.store.sync(number)
     }
 }
 
@@ -201,7 +201,7 @@ fn commit_is_retried_after_head_record_hits_full_disk() {
     let disk = FullOnce(&v, AtomicBool::new(false));
     let context = CommitContext {
         disk: &disk,
-        ..v.store().commit_context()
+        ..v.store.commit_context()
     };
     let stamp = {
         let mut table = v.lock();
@@ -223,7 +223,7 @@ fn commit_is_retried_after_head_record_hits_full_disk() {
         };
         let prepared = chain::prepare_commit(&context, &base, &stage, &request)?;
         let coverage = JournalCoverage {
-            upto: v.journal().last(),
+            upto: v.journal.last(),
             held: Vec::new(),
         };
         chain::make_durable(&context, &base, &stage, prepared, coverage)
@@ -232,7 +232,7 @@ fn commit_is_retried_after_head_record_hits_full_disk() {
     let head = make().unwrap().head.id;
     let v = crash(&v, &dir, 1);
     assert_eq!(get(&fs(&v), "file"), "text");
-    assert!(v.repo().has(&head).unwrap());
+    assert!(v.repo.has(&head).unwrap());
     v.stop().unwrap();
 }
 
@@ -322,7 +322,7 @@ fn poisoned_journal_prevents_handover() {
     put(&fs(&v), "f", "text");
     v.flush_all().unwrap();
     drop(v.freeze().unwrap());
-    v.journal().poison("a test says so");
+    v.journal.poison("a test says so");
     let e = v.freeze().expect_err("it is poisoned").to_string();
     assert!(e.contains("a test says so"), "{e}");
     assert_eq!(get(&fs(&v), "f"), "text");
@@ -348,7 +348,7 @@ fn a_file_that_is_deleted_before_its_failed_commit_leaves_no_version() {
         v.flush_all().unwrap();
         assert_eq!(Vec::from_iter(tree_contents(&f).into_keys()), ["/kept"]);
         let empty = id_of(ObjectKind::Blob, b"");
-        assert!(!v.repo().has(&empty).unwrap(), "no version is empty");
+        assert!(!v.repo.has(&empty).unwrap(), "no version is empty");
     }
 }
 
@@ -390,7 +390,7 @@ fn a_name_that_is_used_again_while_its_first_commit_fails_has_the_last_content()
 fn a_panic_of_the_worker_stops_the_writes() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
-    v.run_on_worker::<()>(|_| panic!("on purpose")).unwrap_err();
+    v.work.run::<()>(|_| panic!("on purpose")).unwrap_err();
     v.stop().unwrap_err();
     let refusal = v.check_writable().unwrap_err().to_string();
     assert!(

@@ -66,9 +66,9 @@ fn forge(v: &Volume, name: &str, content: &[u8], as_of: Sha256) -> Oid {
 fn keep(from: &Volume, to: &Volume, head: &Oid) {
     let there = from.chunks().unwrap();
     let here = to.chunks().unwrap();
-    let pieces: Vec<_> = to.large_files().missing_chunks(head, usize::MAX).unwrap();
+    let pieces: Vec<_> = to.large.missing_chunks(head, usize::MAX).unwrap();
     let pieces: Vec<_> = pieces.into_iter().map(|p| p.chunk).collect();
-    let sha256 = to.large_files().manifest_head(head).unwrap().sha256;
+    let sha256 = to.large.manifest_head(head).unwrap().sha256;
     here.create_container(sha256, &pieces).unwrap();
     for (n, p) in (0..).zip(&pieces) {
         let piece = there.read(&p.id).unwrap().unwrap();
@@ -153,7 +153,7 @@ fn genuine_file_is_fetched_despite_forged_container() {
     assert!(f.may_need_fetch(ino));
     t.assert_genuine(&f, "true");
     assert!(pieces.load(std::sync::atomic::Ordering::Relaxed) > 0);
-    assert!(t.b.large_files().missing_chunks(&of, 9).unwrap().is_empty());
+    assert!(t.b.large.missing_chunks(&of, 9).unwrap().is_empty());
     t.assert_forged_or_unreadable(&f);
     t.end();
 }
@@ -175,9 +175,7 @@ fn genuine_file_is_usable_despite_forged_container() {
     }
     f.release(ino, false);
     let out = tempfile::tempfile().unwrap();
-    t.b.large_files()
-        .fetch_and_copy(&head(&t.b, "true"), &out)
-        .unwrap();
+    t.b.large.fetch_and_copy(&head(&t.b, "true"), &out).unwrap();
     let mut copied = vec![0; LEN];
     out.read_exact_at(&mut copied, 0).unwrap();
     assert!(copied == t.truth);
@@ -253,14 +251,14 @@ fn dissolving_and_claiming_a_container_exclude_each_other() {
     v.flush_all().unwrap();
     soon("a container", || is_contained(&v, ino));
     let of = head(&v, "big");
-    let sha256 = v.large_files().manifest_head(&of).unwrap().sha256;
+    let sha256 = v.large.manifest_head(&of).unwrap().sha256;
     std::thread::scope(|s| {
         // Dissolving waits for the current reader.
-        let (gives, got) = v.large_files().while_read(&of, || {
-            let gives = s.spawn(|| v.large_files().dissolve_container(&sha256).unwrap());
+        let (gives, got) = v.large.while_read(&of, || {
+            let gives = s.spawn(|| v.large.dissolve_container(&sha256).unwrap());
             std::thread::sleep(Duration::from_millis(200));
             assert!(!gives.is_finished());
-            (gives, v.claim_container(&of).unwrap())
+            (gives, v.contents.claim_container(&of).unwrap())
         });
         gives.join().unwrap();
         assert!(got.is_none(), "it has gone");
@@ -276,11 +274,15 @@ fn dissolving_and_claiming_a_container_exclude_each_other() {
         .unwrap()
         .adopt(&path, &chunked_file, true)
         .unwrap();
-    let held = v.claim_container(&of).unwrap().expect("it is there");
-    v.large_files().dissolve_container(&sha256).unwrap();
+    let held = v
+        .contents
+        .claim_container(&of)
+        .unwrap()
+        .expect("it is there");
+    v.large.dissolve_container(&sha256).unwrap();
     assert!(container().is_some());
     drop(held);
-    v.large_files().dissolve_container(&sha256).unwrap();
+    v.large.dissolve_container(&sha256).unwrap();
     assert!(container().is_none());
     fsck(&v);
     v.stop().unwrap();

@@ -98,7 +98,7 @@ impl DesktopAndLaptop {
             laptop: volume(&root.path().join("laptop"), 2),
             root,
         };
-        pair.laptop.holds().set_reviewer(Box::new(|| ()));
+        pair.laptop.holds.set_reviewer(Box::new(|| ()));
         for (path, bytes) in files {
             save(&pair.desktop, path, bytes);
         }
@@ -114,7 +114,7 @@ impl DesktopAndLaptop {
 
     fn send_content(&self, heads: &[Oid]) {
         let here = self.laptop.chunks().unwrap();
-        let large = self.laptop.large_files();
+        let large = &self.laptop.large;
         for head in heads {
             for place in large.missing_chunks(head, usize::MAX).unwrap() {
                 let bytes = self.desktop.chunks().unwrap().read(&place.chunk.id);
@@ -127,16 +127,16 @@ impl DesktopAndLaptop {
     }
 
     fn send_all_content(&self) {
-        self.send_content(&self.desktop.large_files().retained_files());
+        self.send_content(&self.desktop.large.retained_files());
     }
 
     fn awaited(&self) -> HashSet<Oid> {
-        let awaited = self.laptop.holds().awaited();
+        let awaited = self.laptop.holds.awaited();
         awaited.iter().map(|content| content.head).collect()
     }
 
     fn review(&self, outlook: &ContentOutlook) {
-        self.laptop.holds().review(outlook).unwrap();
+        self.laptop.holds.review(outlook).unwrap();
     }
 
     fn cut_link(&self) {
@@ -150,7 +150,7 @@ impl DesktopAndLaptop {
         let laptop = self.laptop.clone();
         let dir = self.root.path().join("laptop");
         self.laptop = crash_after(&self.laptop, &dir, 2, move || last(&laptop));
-        self.laptop.holds().set_reviewer(Box::new(|| ()));
+        self.laptop.holds.set_reviewer(Box::new(|| ()));
     }
 
     fn shows(&self, path: &str) -> FoundFile {
@@ -165,7 +165,7 @@ impl DesktopAndLaptop {
             self.send_commits();
             self.send_all_content();
         }
-        assert_eq!(self.laptop.holds().awaited(), []);
+        assert_eq!(self.laptop.holds.awaited(), []);
         assert!(!self.root.path().join("laptop/holds").exists());
         let [desktop, laptop] = [&self.desktop, &self.laptop].map(|v| {
             let entries = tree_contents(&fs(v)).into_iter();
@@ -222,7 +222,7 @@ fn a_log_beside_the_earlier_version_of_its_database_makes_the_store_unsettled() 
     pair.converge();
     let stores = pair
         .desktop
-        .store()
+        .store
         .list_unsettled(&pair.desktop.view())
         .unwrap();
     let names = stores
@@ -246,7 +246,7 @@ fn last_complete_version_is_offered_only_while_the_new_one_cannot_come() {
     assert_eq!(pair.shows("talk"), FoundFile::Unreadable);
     pair.cut_link();
     assert_eq!(pair.shows("talk"), with(&large(1)));
-    let shown = pair.laptop.holds().shown_at(&path("talk")).unwrap();
+    let shown = pair.laptop.holds.shown_at(&path("talk")).unwrap();
     assert_eq!(shown, Some(ShownMeanwhile::EarlierVersion));
     assert_eq!(pair.laptop.view().state, pair.desktop.view().state);
 
@@ -255,7 +255,7 @@ fn last_complete_version_is_offered_only_while_the_new_one_cannot_come() {
         ..ContentOutlook::default()
     });
     assert_eq!(pair.shows("talk"), FoundFile::Unreadable);
-    assert_eq!(pair.laptop.holds().held_paths().unwrap(), []);
+    assert_eq!(pair.laptop.holds.held_paths().unwrap(), []);
 
     pair.crash_laptop(|laptop| save(laptop, "notes", b"unrelated"));
     assert_eq!(pair.shows("talk"), with(&large(1)));
@@ -266,7 +266,7 @@ fn last_complete_version_is_offered_only_while_the_new_one_cannot_come() {
 fn open_of_a_version_without_a_source_leads_to_the_earlier_one() {
     let pair = half_arrived_talk();
     let ino = walk(&fs(&pair.laptop), "talk");
-    let confirmed = pair.laptop.holds().confirm_source(ino);
+    let confirmed = pair.laptop.holds.confirm_source(ino);
     assert!(
         matches!(confirmed, Err(VolumeError::Stale)),
         "{confirmed:?}"
@@ -289,13 +289,11 @@ fn open_without_room_for_the_content_fails_and_offers_nothing() {
     }
 
     let pair = half_arrived_talk();
-    pair.laptop
-        .large_files()
-        .set_fetcher(Arc::new(FullDiskFetcher));
+    pair.laptop.large.set_fetcher(Arc::new(FullDiskFetcher));
     let ino = walk(&fs(&pair.laptop), "talk");
-    let refusal = pair.laptop.holds().confirm_source(ino).unwrap_err();
+    let refusal = pair.laptop.holds.confirm_source(ino).unwrap_err();
     assert_eq!(crate::fs::errno(&refusal), libc::ENOSPC);
-    assert_eq!(pair.laptop.holds().held_paths().unwrap(), []);
+    assert_eq!(pair.laptop.holds.held_paths().unwrap(), []);
 }
 
 #[test]
@@ -450,9 +448,9 @@ fn damaged_list_of_void_purges_spares_the_purges_of_unknown_authors() {
     pair.send_commits();
     let file = pair.root.path().join("laptop/void-purges");
     pair.crash_laptop(move |_| std::fs::write(file, b"damaged").unwrap());
-    assert_eq!(pair.laptop.removals().unwrap().void.len(), 1);
+    assert_eq!(pair.laptop.remover.removals().unwrap().void.len(), 1);
     pair.crash_laptop(|_| ());
-    assert_eq!(pair.laptop.removals().unwrap().void.len(), 1);
+    assert_eq!(pair.laptop.remover.removals().unwrap().void.len(), 1);
 }
 
 #[test]
@@ -476,16 +474,16 @@ fn ordered_directory_never_shows_an_earlier_version() {
         path: path("d"),
     };
     pair.laptop
-        .ordered()
+        .ordered
         .set_directories(vec![directory])
         .unwrap();
-    assert!(!pair.laptop.holds().are_shown());
+    assert!(!pair.laptop.holds.are_shown());
 
     save(&pair.desktop, "d/talk", &large(3));
     save(&pair.desktop, "d/talk-wal", b"log");
     pair.send_commits();
     pair.cut_link();
-    assert!(!pair.laptop.holds().are_shown());
+    assert!(!pair.laptop.holds.are_shown());
 }
 
 #[test]
@@ -496,7 +494,7 @@ fn ordered_directory_that_has_not_arrived_is_not_created_again() {
         lease: LeaseId(NonZeroU64::MIN),
         path: path("above/ordered"),
     };
-    let ordered = pair.laptop.ordered();
+    let ordered = &pair.laptop.ordered;
     ordered.set_directories(vec![directory]).unwrap();
     let folder = fs(&pair.laptop);
     let make = |name: &[u8]| {
@@ -513,16 +511,31 @@ fn ordered_directory_that_has_not_arrived_is_not_created_again() {
 #[test]
 fn offered_content_is_neither_evicted_nor_expired() {
     let pair = half_arrived_talk();
-    let old = pair.laptop.large_files().retained_files();
-    pair.laptop.large_files().mark_cached(&old).unwrap();
+    let old = pair.laptop.large.retained_files();
+    pair.laptop.large.mark_cached(&old).unwrap();
     let known: KnownFilesFn = Arc::new(Vec::new);
-    assert!(pair.laptop.evict(old.clone(), &known).unwrap().is_empty());
-    assert!(pair.laptop.contents_in_use().unwrap().contains(&old[0]));
+    assert!(
+        pair.laptop
+            .contents
+            .evict(old.clone(), &known)
+            .unwrap()
+            .is_empty()
+    );
+    assert!(
+        pair.laptop
+            .expiry
+            .contents_in_use()
+            .unwrap()
+            .contains(&old[0])
+    );
     pair.cut_link();
     assert_eq!(pair.shows("talk"), with(&large(1)));
 
     pair.send_content(&Vec::from_iter(pair.awaited()));
-    assert_eq!(pair.laptop.evict(old.clone(), &known).unwrap(), old);
+    assert_eq!(
+        pair.laptop.contents.evict(old.clone(), &known).unwrap(),
+        old
+    );
 }
 
 #[test]
@@ -628,7 +641,7 @@ fn pack_that_needs_a_prehash_is_committed_with_the_deletions_that_follow_it() {
     remove(&pair.desktop, loose);
     // A merge first commits what is due, and waits for no prehash.
     let commit = |worker: &mut VolumeWorker<'_>| worker.admit_heads(&[]);
-    pair.desktop.run_on_worker(commit).unwrap().unwrap();
+    pair.desktop.work.run(commit).unwrap().unwrap();
     assert_eq!(pair.desktop.dirty(), 0);
 
     pull_records(&pair.desktop, &pair.laptop);

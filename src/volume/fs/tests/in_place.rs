@@ -72,10 +72,7 @@ impl ContainedFile {
     }
 
     fn container_path(&self, version: usize) -> PathBuf {
-        let head = self
-            .volume
-            .large_files()
-            .manifest_head(&self.versions[version].0);
+        let head = self.volume.large.manifest_head(&self.versions[version].0);
         self.home()
             .join(format!("chunks/containers/{}.data", head.unwrap().sha256))
     }
@@ -106,7 +103,7 @@ impl ContainedFile {
             let len = content.len() as u64;
             let chunked = true;
             let stored = InodeContent::Blob { id, len, chunked };
-            let found = self.volume.read(&stored, 0, u32::MAX);
+            let found = self.volume.contents.read(&stored, 0, u32::MAX);
             assert!(found.unwrap() == *content, "{what}: version {index}");
         }
         let scrub = self.volume.chunks().unwrap().scrub(u64::MAX).unwrap();
@@ -145,7 +142,7 @@ fn a_container_with_a_reader_or_a_further_link_is_copied() {
         let reader = if has_reader {
             let head = file
                 .volume
-                .large_files()
+                .large
                 .manifest_head(&file.versions[0].0)
                 .unwrap();
             let found = file.volume.chunks().unwrap().container(&head.sha256);
@@ -174,7 +171,7 @@ fn the_container_is_restored_when_the_changed_file_is_deleted() {
     folder.forget(ino, u64::MAX);
     file.volume.flush_all().unwrap();
     soon("the old bytes", || {
-        file.volume.sweep_overlays();
+        file.volume.contents.sweep_overlays();
         std::fs::read(file.container_path(0)).unwrap() == file.versions[0].1
     });
     file.volume.stop().unwrap();

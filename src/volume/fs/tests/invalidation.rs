@@ -31,7 +31,7 @@ fn watch(v: &Arc<Volume>) -> Arc<RereadingInvalidator> {
         fs: fs(v),
         found: Mutex::default(),
     });
-    v.watch(2, invalidator.clone());
+    v.mounts.add(2, invalidator.clone());
     invalidator
 }
 
@@ -87,7 +87,7 @@ fn invalidation_follows_the_table_update() {
     b.flush_all().unwrap();
     assert!(get(&fb, "text").contains("LINE 33\n"));
     assert_found_new(&invalidator);
-    b.unwatch(2);
+    b.mounts.remove(2);
     a.stop().unwrap();
     b.stop().unwrap();
 }

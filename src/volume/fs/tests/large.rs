@@ -78,7 +78,7 @@ fn copy_chunks(from: &Volume, to: &Volume, head: &Oid, range: &Range<u64>) -> us
     let there = from.chunks().unwrap();
     let here = to.chunks().unwrap();
     let mut n = 0;
-    for p in to.large_files().missing_chunks(head, usize::MAX).unwrap() {
+    for p in to.large.missing_chunks(head, usize::MAX).unwrap() {
         if p.at < range.end && range.start < p.end() {
             let bytes = there.read(&p.chunk.id).unwrap().unwrap();
             here.put(&p.chunk.id, &bytes).unwrap();
@@ -107,7 +107,7 @@ impl ContentFetcher for InProcessFetcher {
 /// Lets `to` fetch missing chunks from `from`. Returns a counter of fetched chunks.
 pub(super) fn connect_fetcher(from: &Arc<Volume>, to: &Arc<Volume>) -> Arc<AtomicUsize> {
     let fetched = Arc::new(AtomicUsize::new(0));
-    to.large_files().set_fetcher(Arc::new(InProcessFetcher {
+    to.large.set_fetcher(Arc::new(InProcessFetcher {
         from: from.clone(),
         to: Arc::downgrade(to),
         fetched: fetched.clone(),
@@ -236,7 +236,7 @@ fn edit_stores_only_changed_chunks_and_keeps_old_version() {
 
 fn f_copy(v: &Volume, head: &Oid) -> Vec<u8> {
     let mut to = tempfile::NamedTempFile::new().unwrap();
-    v.large_files().copy_large(head, to.as_file()).unwrap();
+    v.large.copy_large(head, to.as_file()).unwrap();
     let mut out = Vec::new();
     std::io::Read::read_to_end(to.as_file_mut(), &mut out).unwrap();
     out
@@ -257,11 +257,7 @@ fn remote_content_is_fetched_on_demand() {
     pull_records(&a, &b);
     assert_eq!(incomplete_files(&b).len(), 2);
     assert!(
-        b.large_files()
-            .take_large_file_changes()
-            .unwrap()
-            .added
-            .is_empty(),
+        b.large.take_large_file_changes().unwrap().added.is_empty(),
         "told twice"
     );
     let ino = walk(&fb, "big");
@@ -481,7 +477,7 @@ fn copy_of_large_file_shares_the_manifest() {
 fn git(v: &Volume, args: &[&str], stdin: &[u8]) -> String {
     let mut child = Command::new("git")
         .args(args)
-        .current_dir(v.repo().path())
+        .current_dir(v.repo.path())
         .envs(["GIT_AUTHOR_NAME", "GIT_COMMITTER_NAME"].map(|k| (k, "somebody")))
         .envs(["GIT_AUTHOR_EMAIL", "GIT_COMMITTER_EMAIL"].map(|k| (k, "s@example.org")))
         .stdin(std::process::Stdio::piped())

@@ -90,7 +90,7 @@ impl WriterRun {
     fn take_step(&mut self, step: &WriterStep) -> Result<(), String> {
         let writer = self.kernel.folder.volume.clone();
         let begin = |demand| {
-            let begun = writer.run_on_worker(move |worker| worker.begin_commit(demand));
+            let begun = writer.work.run(move |worker| worker.begin_commit(demand));
             begun
                 .unwrap()
                 .map_err(|error| format!("a commit fails: {error}"))?;
@@ -108,7 +108,7 @@ impl WriterRun {
                 begin(CommitDemand::new(CommitPurpose::Call, scope))?;
             }
             WriterStep::EndCommit => {
-                let ended = writer.run_on_worker(|worker| worker.end_commit());
+                let ended = writer.work.run(|worker| worker.end_commit());
                 ended
                     .unwrap()
                     .map_err(|error| format!("a commit fails: {error}"))?;

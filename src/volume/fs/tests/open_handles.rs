@@ -1,5 +1,7 @@
 //! Tests of descriptors that stay open while a remote version takes over the name.
 
+use cellfs_storage::git::objects::ObjectStore;
+
 use super::*;
 use crate::ChangeRequest;
 
@@ -221,7 +223,7 @@ fn rename_stores_the_merged_blob() {
     let fa = fs(&a);
     let text = walk(&fa, "text");
     let blob = a.lock().inode(text).unwrap().shown.blob;
-    assert!(!a.is_stored(&blob).unwrap(), "the merge alone has it");
+    assert!(!a.repo.has(&blob).unwrap(), "the merge alone has it");
     // Keep the worker busy, so nothing is committed.
     let (go, going) = std::sync::mpsc::sync_channel::<()>(0);
     let v = a.clone();
@@ -248,7 +250,7 @@ fn rename_stores_the_merged_blob() {
     };
     assert!(named.contains(&blob), "{named:?}");
     for blob in named {
-        assert!(a.is_stored(&blob).unwrap(), "{blob} is nowhere");
+        assert!(a.repo.has(&blob).unwrap(), "{blob} is nowhere");
     }
     go.send(()).unwrap();
     assert!(busy.join().unwrap().is_err());

@@ -152,7 +152,7 @@ fn a_stream_of_requests_does_not_starve_the_commit_of_an_open_file() {
     let no_files: crate::large::evict::KnownFilesFn = Arc::new(Vec::new);
     large::soon("a commit", || {
         // Evicting an unknown file is a request to the worker that commits nothing.
-        v.evict(Vec::from_iter(before), &no_files).unwrap();
+        v.contents.evict(Vec::from_iter(before), &no_files).unwrap();
         v.view().commit != before
     });
     f.release(ino, true);

@@ -253,13 +253,13 @@ fn readers_are_not_journaled_and_see_a_later_writer() {
     soon("it is in the repository", || {
         is_unbound(&v, big) && is_unbound(&v, ino)
     });
-    let last = v.journal().last();
+    let last = v.journal.last();
     let reader = open(&f, big, false).unwrap();
     let other = open(&f, big, false).unwrap();
-    assert_eq!(v.journal().last(), last);
+    assert_eq!(v.journal.last(), last);
     drop(other.close(&f));
     let writer = open(&f, big, true).unwrap();
-    assert!(v.journal().last() > last);
+    assert!(v.journal.last() > last);
     writer.file.write_all_at(b"written", 5).unwrap();
     let mut seen = [0; 7];
     reader.file.read_exact_at(&mut seen, 5).unwrap();

@@ -74,9 +74,9 @@ fn concurrent_setfacl_and_chmod_stay_consistent() {
     }
 
     // Setting the currently reported ACL is a no-op.
-    let before = a.journal().last();
+    let before = a.journal.last();
     set(&fa, "x", &encode_acl(6, 6, 4, 0, 4));
-    assert_eq!(a.journal().last(), before);
+    assert_eq!(a.journal.last(), before);
     // A minimal ACL removes the stored ACL.
     let bits = [
         &encode_acl(6, 0, 4, 0, 0)[..12],

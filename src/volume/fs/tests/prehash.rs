@@ -121,7 +121,7 @@ fn remote_change_during_prehash_loses_no_version() {
                     let head = head(v, name);
                     let out = dir.path().join("out");
                     let to = std::fs::File::create(&out).unwrap();
-                    v.large_files().fetch_and_copy(&head, &to).unwrap();
+                    v.large.fetch_and_copy(&head, &to).unwrap();
                     std::fs::read(&out).unwrap()
                 })
                 .collect();
@@ -196,9 +196,7 @@ fn write_during_prehash_reaches_next_commit_despite_crash() {
             pull(&other, &v);
             let out = dir.path().join("out");
             let to = std::fs::File::create(&out).unwrap();
-            v.large_files()
-                .fetch_and_copy(&head(&v, "big"), &to)
-                .unwrap();
+            v.large.fetch_and_copy(&head(&v, "big"), &to).unwrap();
             let committed = std::fs::read(&out).unwrap();
             assert_eq!(&committed[1_000_000..1_000_006], b"before");
             let after = |b: &[u8]| b[2_000_000..2_000_009] == *b"meanwhile";

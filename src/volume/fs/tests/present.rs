@@ -48,7 +48,7 @@ impl LateMount {
     fn size(&self, at: &str) -> Option<u64> {
         let volume = self.fs.volume();
         let tip = history_tip(&volume.settled_view(&path(at)));
-        let snapshot = VolumeHistory::new(volume.repo().clone()).current_snapshot(&tip);
+        let snapshot = VolumeHistory::new(volume.repo.clone()).current_snapshot(&tip);
         let entry = snapshot.find(&path(at)).unwrap()?;
         Some(snapshot.size(&entry).unwrap())
     }
@@ -68,7 +68,7 @@ fn with_mount(test: impl FnOnce(&Arc<Volume>, &LateMount)) {
         closed: Mutex::new(Some(Vec::new())),
     });
     let source = Arc::downgrade(&mount);
-    v.add_close_source(source);
+    v.mounts.add_close_source(source);
     mount.fs.mkdir(ROOT_INO, b"d", 0o755, ME).unwrap();
     put(&mount.fs, "d/a", "1");
     put(&mount.fs, "b", "1");

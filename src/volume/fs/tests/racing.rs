@@ -69,7 +69,7 @@ impl LaggingKernel {
             fs: fs(v),
             table: Mutex::default(),
         });
-        v.watch(1, k.clone());
+        v.mounts.add(1, k.clone());
         k
     }
 
@@ -425,7 +425,7 @@ fn concurrent_saves_lose_no_line() {
         eprintln!("seed {seed}: {blind_looks} of 16 looks after blind edits");
         for (v, w) in [&a, &b].into_iter().zip(&w) {
             assert_eq!(v.lock().dirty_count(), 0);
-            v.unwatch(1);
+            v.mounts.remove(1);
             drop(w.k.clone());
             v.stop().unwrap();
         }

@@ -56,7 +56,7 @@ impl CachingKernel {
             fs: fs(v),
             cached: Mutex::default(),
         });
-        v.watch(1, k.clone());
+        v.mounts.add(1, k.clone());
         k
     }
 
@@ -611,7 +611,7 @@ fn run(found: &[(u64, u64)], mixed: u64, commits: impl Fn(u64) -> Option<SeededR
         for s in &sides {
             s.k.check(&about);
             assert_eq!(s.v.lock().dirty_count(), 0, "{about}");
-            s.v.unwatch(1);
+            s.v.mounts.remove(1);
             s.v.stop().unwrap();
         }
     }

@@ -239,7 +239,7 @@ fn run_history(seed: u64) {
             fs: fs(&volume),
             cache: Mutex::default(),
         });
-        volume.watch(1, kernel.clone());
+        volume.mounts.add(1, kernel.clone());
         (volume, kernel)
     });
 
@@ -276,7 +276,7 @@ fn run_history(seed: u64) {
         }
     }
     for (volume, _) in &nodes {
-        volume.unwatch(1);
+        volume.mounts.remove(1);
         volume.stop().unwrap();
     }
 }

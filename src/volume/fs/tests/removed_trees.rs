@@ -77,7 +77,7 @@ fn list_deleted(volume: &Volume) -> Vec<String> {
         since_ms: 0,
         limit: 100,
     };
-    let history = VolumeHistory::new(volume.repo().clone());
+    let history = VolumeHistory::new(volume.repo.clone());
     let list = history.deleted_files(&history_tip(&volume.view()), &query);
     let mut paths = Vec::from_iter(
         list.unwrap()
@@ -115,7 +115,7 @@ fn remove_and_restore(seed: u64) {
     }
     volume.flush_all().unwrap();
 
-    let history = VolumeHistory::new(volume.repo().clone());
+    let history = VolumeHistory::new(volume.repo.clone());
     assert_eq!(list_deleted(&volume), expected, "seed {seed}");
 
     let top = VolumePath::new(b"top").unwrap();

@@ -293,7 +293,7 @@ impl CacheInvalidator for StalledMount {
 fn a_mount_learns_of_the_names_that_arrive_just_before_and_during_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = start_nodes(dir.path());
-    a.volume().watch(1, Arc::<StalledMount>::default());
+    a.volume().mounts.add(1, Arc::<StalledMount>::default());
     put(&b, "before", "text");
     send(&b, &a);
     let a = take_over(&a, &dir.path().join("1"), 1);
@@ -302,7 +302,7 @@ fn a_mount_learns_of_the_names_that_arrive_just_before_and_during_a_restart() {
 
     let list_names = |mount_id| {
         let mount = Arc::<StalledMount>::default();
-        a.volume().watch(mount_id, mount.clone());
+        a.volume().mounts.add(mount_id, mount.clone());
         let notices = mount.list_unsent().into_iter();
         Vec::from_iter(notices.filter_map(|notice| match notice {
             CacheInvalidation::Entry { name, .. } => Some(name.to_string()),

@@ -307,7 +307,7 @@ fn save_that_reverts_the_previous_save_is_committed() {
             cellfs_model::merge::visible::lookup(v.source(&view), &view.state, &dirs, &name);
         let blob = shown.unwrap().unwrap().blob;
         assert_eq!(f.read(ino, 0, 100).unwrap(), b"first", "round {round}");
-        assert_eq!(v.repo().size(&blob).unwrap(), 5, "round {round}");
+        assert_eq!(v.repo.size(&blob).unwrap(), 5, "round {round}");
     }
     v.stop().unwrap();
 }

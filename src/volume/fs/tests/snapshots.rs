@@ -13,7 +13,7 @@ use crate::ChangeRequest;
 use crate::fs::history_tip;
 
 fn history(v: &Volume) -> VolumeHistory {
-    VolumeHistory::new(v.repo().clone())
+    VolumeHistory::new(v.repo.clone())
 }
 
 fn path(p: &str) -> VolumePath {
@@ -214,7 +214,7 @@ fn restore_undoes_random_changes() {
         for _ in 0..5 {
             let all: Vec<(InodeNumber, String)> = std::iter::once((top, "d".to_owned()))
                 .chain(f.list(top).unwrap().into_iter().filter_map(|e| {
-                    let s = f.lookup_entry(top, &e).unwrap()?;
+                    let s = f.lookup(top, e.name.as_bytes()).unwrap()?;
                     (s.kind == FileKind::Dir).then(|| (s.ino, format!("d/{}", e.name)))
                 }))
                 .collect();

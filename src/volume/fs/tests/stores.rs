@@ -108,7 +108,7 @@ fn change(f: &VolumeFs, steps: &[&str]) {
 }
 
 fn history_of(f: &VolumeFs) -> VolumeHistory {
-    VolumeHistory::new(f.volume().repo().clone())
+    VolumeHistory::new(f.volume().repo.clone())
 }
 
 fn list_conflicts(f: &VolumeFs) -> Vec<PathConflict> {

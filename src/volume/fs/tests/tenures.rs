@@ -184,8 +184,9 @@ fn a_link_holds_through_saves_and_through_nothing_else() {
 
             if rng.one_in(3) {
                 log += "a commit begins\n";
-                let begun =
-                    volume.run_on_worker(|worker| worker.begin_commit(CommitDemand::background()));
+                let begun = volume
+                    .work
+                    .run(|worker| worker.begin_commit(CommitDemand::background()));
                 begun.unwrap().unwrap();
             }
             if rng.one_in(40) {

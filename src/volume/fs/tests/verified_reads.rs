@@ -58,7 +58,7 @@ fn a_large_file_is_hashed_once_and_only_then_gets_passthrough() {
     read_at_random(&folder, ino, &content);
     assert_eq!(chunks.count_hashed_bytes(), LEN as u64);
 
-    let manifest = volume.large_files().manifest_head(&head(&volume, "film"));
+    let manifest = volume.large.manifest_head(&head(&volume, "film"));
     let sha256 = manifest.unwrap().sha256;
     rot(&dir.path().join(format!("chunks/containers/{sha256}.data")));
     assert!(folder.read(ino, 0, 4096).is_err());
@@ -77,7 +77,7 @@ fn a_read_of_a_replaced_container_does_not_vouch_for_the_new_one() {
     soon("a container", || is_contained(&volume, ino));
     folder.read(ino, LEN as u64 - 1, 1).unwrap();
 
-    let manifest = volume.large_files().manifest_head(&head(&volume, "film"));
+    let manifest = volume.large.manifest_head(&head(&volume, "film"));
     let sha256 = manifest.unwrap().sha256;
     let container = dir.path().join(format!("chunks/containers/{sha256}.data"));
     let copy = dir.path().join("copy");

@@ -68,7 +68,7 @@ fn a_change_that_cannot_be_undone_makes_the_next_pass_pause_the_writers() {
     let f = fs(&v);
     f.open(ino, true, false).unwrap();
     f.write(ino, 0, b"edited").unwrap();
-    let file = v.lock().overlay_of(ino).unwrap().clone();
+    let file = v.lock().inodes.overlay_of(ino).unwrap().clone();
     let len = Cell::new(LEN as u64);
     let shorten = || {
         if !file.pauses.is_paused() {
@@ -97,7 +97,7 @@ fn a_write_waits_for_the_end_of_a_pause() {
     let f = fs(&v);
     f.open(ino, true, false).unwrap();
     f.write(ino, 0, b"first").unwrap();
-    let file = v.lock().overlay_of(ino).unwrap().clone();
+    let file = v.lock().inodes.overlay_of(ino).unwrap().clone();
 
     let began = Instant::now();
     let longest = Duration::from_millis(100);
@@ -129,7 +129,7 @@ fn a_stripped_journal_has_only_the_writes_that_stay() {
         let end = worker.rotate_journal(&worker.volume.view())?;
         worker.strip_journal_before(end, |_| true)
     };
-    v.run_on_worker(strip).unwrap().unwrap();
+    v.work.run(strip).unwrap().unwrap();
 
     let entries = Journal::read(&home.join("journal")).unwrap().entries;
     let text = format!("{entries:?}");

@@ -117,7 +117,7 @@ pub(crate) fn keep_temporary_files_local(
     volume: &Volume,
     previous_run: &mut PreviousRunState,
 ) -> VolumeResult<()> {
-    let local = volume.local();
+    let local = &volume.local;
     // Entries appended behind a damaged place would not be replayed.
     if local.is_empty() || previous_run.recovered.damage.is_some() {
         return Ok(());
@@ -135,14 +135,14 @@ pub(crate) fn keep_temporary_files_local(
         entries: &entries,
         ..previous_run.replay_input()
     };
-    let tail = JournalTail::read(&**volume.repo(), &input, previous_run.now_ns, &[])?;
+    let tail = JournalTail::read(&*volume.repo, &input, previous_run.now_ns, &[])?;
     let mut kept = Vec::new();
     for (id, name) in names {
         let is_uncommitted = |file: &&RecoveredFile| matches!(file.base, WriteBase::Nothing);
         let Some(file) = tail.files.get(&id).filter(is_uncommitted) else {
             continue;
         };
-        let staged = volume.stage_local_file(file.data.clone())?;
+        let staged = volume.local_rules.stage_local_file(file.data.clone())?;
         staged.set_attributes(&attributes_of(id, file, &tail.changes))?;
         staged.sync()?;
         match local.install(&staged, &name, RenameFlags::NOREPLACE, || Ok(None)) {
@@ -155,9 +155,9 @@ pub(crate) fn keep_temporary_files_local(
             content: vec![PENDING_DOT],
             location: vec![PENDING_DOT],
         })]);
-        let number = volume.journal().append(&deletion)?;
+        let number = volume.journal.append(&deletion)?;
         previous_run.recovered.entries.push((number, deletion));
-        volume.journal().sync(number)?;
+        volume.journal.sync(number)?;
         kept.push(name.name.to_string());
     }
     if !kept.is_empty() {

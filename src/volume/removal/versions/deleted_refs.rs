@@ -51,7 +51,7 @@ impl VersionIndex {
             .copied()
             .collect();
         for stamp in stamps.into_iter().rev() {
-            let time = volume.commit_times().time_of(stamp);
+            let time = volume.store.commit_times().time_of(stamp);
             if time.ms < since_ms || found.len() >= limit {
                 continue;
             }

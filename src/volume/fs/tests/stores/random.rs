@@ -61,7 +61,7 @@ fn read_states(f: &VolumeFs, allows_mixtures: bool) -> Vec<Option<StoreKeys>> {
         let files = contents.unwrap().0.into_iter().map(|member| {
             let bytes = f
                 .volume()
-                .repo()
+                .repo
                 .get(&member.entry.blob, ObjectKind::Blob)
                 .unwrap();
             (
