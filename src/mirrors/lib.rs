@@ -22,6 +22,11 @@ mod tracking;
 mod trial;
 
 #[cfg(any(test, feature = "fuzzing"))]
+pub use self::lfs::fuzzing;
+
+use std::fmt;
+use std::sync::Arc;
+
 use cellfs_base::clock;
 use cellfs_base::config::NodeOptions;
 use cellfs_base::id::{NodeId, VolumeName};
@@ -43,11 +48,6 @@ use cellfs_network::peers::{MemberInfo, MemberState};
 use cellfs_replication::ReplicationService;
 use cellfs_replication::wiring::ReplicaServices;
 use serde::{Deserialize, Serialize};
-
-pub use self::lfs::fuzzing;
-
-use std::fmt;
-use std::sync::Arc;
 
 use self::address::MirrorAddress;
 use self::forced::ForcedPushDecision;
