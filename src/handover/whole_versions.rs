@@ -76,7 +76,7 @@ fn list_units(
         src,
         state: &view.state,
     };
-    let mut groups = GroupFinder::new(at, &volume.large);
+    let mut groups = GroupFinder::new(at, &*volume.large);
     let mut stores = StoreFinder::new(at);
     let mut resolver = ViewPathResolver::new(&volume.store, view);
     let mut path_of = |id: FileId| -> VolumeResult<VolumePath> {

@@ -58,7 +58,7 @@ impl<'a> UndoGroupFinder<'a> {
         Self {
             at,
             stores: StoreFinder::new(at),
-            groups: GroupFinder::new(at, &volume.large),
+            groups: GroupFinder::new(at, &*volume.large),
             paths: HashMap::new(),
         }
     }

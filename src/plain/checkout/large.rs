@@ -55,7 +55,7 @@ impl LargeFileCopy {
         let mut at = 0;
         while at < head.len {
             check_running(stop)?;
-            let read = || self.source.read(&content, at, BLOCK_BYTES);
+            let read = || self.source.contents.read(&content, at, BLOCK_BYTES);
             let block = self
                 .source
                 .large
