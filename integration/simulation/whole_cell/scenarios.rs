@@ -22,6 +22,7 @@ use harness::whole_cell::checks::check_at_end;
 use harness::whole_cell::content::ContentId;
 use harness::whole_cell::ledger::Node;
 use harness::whole_cell::steps::files::{commit, create_content};
+use rustix::thread::sched_getcpu;
 use testkit::{read_seed, sized};
 
 use super::isolation::{found_cell, read_logs, run_child};
@@ -66,8 +67,8 @@ fn run_for_seeds<F: FnOnce(&mut Cell)>(scenario: F, full_seeds: usize, check: fn
 }
 
 fn run_here(seed: u64, scenario: impl FnOnce(&mut Cell)) -> ! {
-    let job = usize::try_from(seed % 64).expect("small");
-    let mut cell = found_cell(seed, job);
+    // The kernel has chosen a processor with little work. A choice by the seed would put all scenarios on one.
+    let mut cell = found_cell(seed, sched_getcpu());
     let ended = catch_unwind(AssertUnwindSafe(|| scenario(&mut cell)));
     if ended.is_ok() {
         println!("{PASSED}");
