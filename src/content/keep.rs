@@ -10,7 +10,6 @@ pub mod downloads;
 pub mod local_copies;
 mod lookup;
 mod objects;
-pub(crate) mod old_verdicts;
 mod old_versions;
 mod outgrown;
 mod replaced;

@@ -103,7 +103,6 @@ impl OldVersionFetcher {
             let head = item.head.as_ref();
             head.is_none_or(|head| !large.is_retained(head) || damaged.contains(head))
         };
-        super::keep::old_verdicts::check_wanted_versions(&self.keep, volume);
         let heads = volume.view().head_ids();
         let known = lock(&self.state.lists).get(volume.name()).cloned();
         let mut items = match known {

@@ -117,7 +117,6 @@ impl KeepService {
     /// Returns whether this node fetches every replicated object of a volume, without the layout.
     pub fn keeps_all_objects(&self, volume: &Volume) -> bool {
         let basis = self.keep_basis(volume.name());
-        super::old_verdicts::check_basis(basis);
         basis.number == CopyNumber::All && basis.wants_by_default()
     }
 }

@@ -42,7 +42,6 @@ impl KeepService {
         files: &StoredItems,
         basis: KeepBasis,
     ) -> Arc<OldVersions> {
-        super::old_verdicts::check_placed_versions(self, volume, files, basis);
         let name = volume.name();
         match self.list_old_versions(volume, files, basis) {
             Ok(list) => drop(lock(&self.state.old_versions).insert(name.clone(), list)),

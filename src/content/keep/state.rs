@@ -370,7 +370,6 @@ impl KeepState {
             CopyNumber::Count(_) => ItemAssignment::Others(None),
         };
         file.is_wanted = self.basis.wants(file.rule.stance, &assignment);
-        super::old_verdicts::check_file(self.basis, &reason, &file.rule, file.is_wanted);
         Ok(())
     }
 }

@@ -178,7 +178,6 @@ impl EvictionService {
             } else {
                 LocalCopy::Absent
             };
-            crate::keep::old_verdicts::check_unwanted(basis, local);
             match basis.judge(KeepStance::Declines, ItemAssignment::Everyone, local) {
                 ContentVerdict::Drop(terms) => out.push(SurplusCopy {
                     volume: v.clone(),

@@ -299,7 +299,6 @@ impl PlacementService {
             }
         }
         let basis = self.keep.keep_basis(volume.name());
-        crate::keep::old_verdicts::check_ownership(basis, item, &assignment);
         Some(basis.wants(item.stance, &assignment))
     }
 }

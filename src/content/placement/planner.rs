@@ -93,7 +93,6 @@ impl VolumePlanner<'_> {
             return;
         }
 
-        crate::keep::old_verdicts::check_pass(&self.pass, &content, local, &claims);
         let (verdict, owners) = self.pass.plan(&content, local, &mut claims);
         let tally = &mut self.outcome.tally;
         let copies = tally.add(&content, is_old, &owners, self.pass.conditions, &claims);
