@@ -53,7 +53,7 @@ pub use self::purge::{PurgePlan, PurgeSelection, PurgedVersion};
 pub use self::receive::ReceivedRemovals;
 pub use self::rescue::FORMER_COPY_WARNING;
 pub use self::select::logs_of;
-pub use self::unfinished::{RemovalWriter, UnfinishedFile, WrittenContent};
+pub use self::unfinished::{RemovalWriter, UnfinishedContent, UnfinishedFile};
 pub use self::void::{PurgeAuthors, fingerprint_note};
 
 /// The notes that this node has pruned for.

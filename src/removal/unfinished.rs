@@ -7,7 +7,7 @@ use cellfs_commits::VolumeResult;
 use cellfs_commits::writer::CommitWriter;
 
 /// The uncommitted content of a file, which a program may go on changing.
-pub trait WrittenContent: std::fmt::Debug {
+pub trait UnfinishedContent: std::fmt::Debug {
     /// Returns the present size in bytes.
     fn size(&self) -> u64;
 
@@ -23,7 +23,7 @@ pub struct UnfinishedFile {
     /// All names of the file.
     pub paths: Vec<VolumePath>,
     /// `None` if the file is only open.
-    pub uncommitted: Option<Box<dyn WrittenContent>>,
+    pub uncommitted: Option<Box<dyn UnfinishedContent>>,
     /// The file has a last version, which is not empty.
     pub has_committed_content: bool,
 }

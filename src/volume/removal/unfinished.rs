@@ -12,7 +12,7 @@ use cellfs_base::path::VolumePath;
 use cellfs_base::sha256::Sha256Hasher;
 use cellfs_commits::journal::JournalPatch;
 use cellfs_model::record::change::RecordChange;
-use cellfs_removal::{RemovalWriter, UnfinishedFile, WrittenContent, is_within};
+use cellfs_removal::{RemovalWriter, UnfinishedContent, UnfinishedFile, is_within};
 
 use crate::committing::worker::VolumeWorker;
 use crate::error::VolumeError;
@@ -23,7 +23,7 @@ use crate::{Volume, VolumeResult};
 
 const BLOCK_BYTES: usize = 1 << 20;
 
-impl WrittenContent for InodeContent {
+impl UnfinishedContent for InodeContent {
     fn size(&self) -> u64 {
         self.len()
     }
