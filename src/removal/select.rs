@@ -60,7 +60,7 @@ pub fn logs_of(path: &VolumePath) -> Vec<VolumePath> {
     let database = names.pop();
     let dir = VolumePath::from_names(&names);
     let sidecars = database.iter().flat_map(sidecar_names);
-    let logs = sidecars.filter(|name| !is_shared_memory(&name));
+    let logs = sidecars.filter(|name| !is_shared_memory(name));
     logs.map(|name| dir.join(&name)).collect()
 }
 

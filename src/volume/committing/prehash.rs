@@ -134,7 +134,7 @@ impl PrehashThread {
                     }
                     PrehashTask::Follow(task) => follow_writer(&volume, task, &should_continue),
                     PrehashTask::Container(ino) => {
-                        volume.contents.convert_or_warn(ino, &should_continue)
+                        volume.contents.convert_or_warn(ino, &should_continue);
                     }
                     PrehashTask::Packs => volume.large.reclaim_or_warn(),
                 }

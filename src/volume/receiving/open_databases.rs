@@ -217,7 +217,7 @@ fn find_next_version(
 /// Returns whether the view has a journal that SQLite would roll back. A journal that starts with a zero has ended.
 fn has_hot_journal(volume: &Volume, table: &InodeTable, ino: InodeNumber) -> VolumeResult<bool> {
     for (dir, database) in table.inode(ino)?.places() {
-        for name in sidecar_names(database).filter(|name| !is_shared_memory(&name)) {
+        for name in sidecar_names(database).filter(|name| !is_shared_memory(name)) {
             if let Some(log) = entry_in_view(volume, table, dir, &name)? {
                 let data = table.data_of(volume.cx(), &log)?;
                 let start = volume.contents.read(&data, 0, 1);
