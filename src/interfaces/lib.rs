@@ -1,5 +1,5 @@
 //! The ways into a node: the folder ([`fuse`]), the TCP port ([`http`]) with the HTTP `api`, the `web`
-//! page, [`git`] and [`lfs`], the `ssh` server, and the [`extraction`] of files from a state directory.
+//! page, [`git`] and [`lfs`], and the `ssh` server.
 //!
 //! An interface translates between its protocol and the services. It decides nothing itself.
 

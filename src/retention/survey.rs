@@ -176,7 +176,7 @@ impl ContentSurveyor {
         self.survey_part(volume, setting, asked, SurveyScope::All)
     }
 
-    /// Like [`Self::survey`], for the content in `scope`.
+    /// Like `survey`, for the content in `scope`.
     pub fn survey_part(
         &self,
         volume: &Arc<Volume>,
