@@ -6,6 +6,7 @@
 #                                         ends with packaging/test-kernel.sh
 #   packaging/test.sh --soak [FILTER...]  all tests at full size, in a release build; takes hours
 #
+# The everyday suite leaves its most costly tests to .ci/run; .config/nextest.toml names them.
 # Arguments after -- go to `cargo nextest run`. At its end, the script lists the tests that this
 # machine cannot run, with the reasons. If the variable CI is set, it refuses to leave out any
 # but those that need Gitea, Kubo or a later kernel.
@@ -140,7 +141,7 @@ else
     for selection in '' '--run-ignored only --filterset kind(lib)'; do
         read -ra words <<<"$selection"
         code=0
-        run_nextest --no-tests fail "${words[@]}" || code=$?
+        run_nextest --ignore-default-filter --no-tests fail "${words[@]}" || code=$?
         if [ "$code" != "$no_tests_run" ]; then
             matched=yes
             [ "$code" = 0 ] || status=$code
