@@ -312,7 +312,7 @@ impl ChangeApplier<'_> {
         if !record.content.is_empty() {
             // A concurrent version survives and keeps the location.
             record.location = old.location;
-        } else if !record.location.is_empty() && !location.is_empty() {
+        } else if !location.is_empty() && self.is_elsewhere(&record, is_dir, location)? {
             // A concurrent move keeps the file alive.
             record.content = old.content;
         } else {
@@ -324,6 +324,29 @@ impl ChangeApplier<'_> {
         }
         let dead = !record.is_asserted() && record.derived == DerivedParts::default();
         self.draft.set(id, (!dead).then_some(record))
+    }
+
+    /// Returns whether a record has a location that outlives the deletion of its locations `deleted`. A file's
+    /// location that only repeats a deleted name does not, because no new version has come with it.
+    fn is_elsewhere(
+        &mut self,
+        record: &Record,
+        is_dir: bool,
+        deleted: &[Dot],
+    ) -> RecordResult<bool> {
+        let mut remaining = Vec::from_iter(&record.location);
+        for dot in deleted.iter().filter(|dot| **dot != PENDING_DOT) {
+            if !is_dir
+                && remaining.iter().any(|place| place.prev.is_none())
+                && let Some(then) = self.draft.record_at(*dot, record.id)?
+                && let Some(gone) = then.location.iter().find(|place| place.stamp.dot() == *dot)
+            {
+                remaining.retain(|place| {
+                    place.prev.is_some() || (place.parent, &place.name) != (gone.parent, &gone.name)
+                });
+            }
+        }
+        Ok(!remaining.is_empty())
     }
 
     /// Removes a name of a hard-linked file: the primary location, or a link dropped by an earlier

@@ -1,6 +1,10 @@
 //! Renames, similar names and hard links. See also `tests::links`.
 
+use cellfs_base::id::FileId;
+
 use super::{assert_listing, id, start};
+use crate::record::change::RecordChange;
+use crate::test_kit::name;
 
 #[test]
 fn edit_follows_a_rename() {
@@ -21,6 +25,34 @@ fn rename_wins_over_delete() {
         let a = w.act(1, &[o], ta, &["/x>/y"]);
         let b = w.act(2, &[o], tb, &["-/x"]);
         assert_listing(&mut w, &[a, b], &["/y = O"]);
+    }
+}
+
+/// A deletion can wait for its commit while a merge brings a location that it does not name. A SQLite reader on another
+/// node asserts the name of the log, which must not bring an old log back beside a newer database.
+#[test]
+fn a_late_deletion_spares_a_new_name_but_not_a_repeated_one() {
+    for replaces_location in [false, true] {
+        for (asserted, expected) in [("x", &[][..]), ("y", &["/y = O"])] {
+            let (mut w, o) = start(&["+/x=O"]);
+            let seen = w.state(&[o]);
+            let file = id(&w, &[o], "/x");
+            let record = seen.record(w.src(), file).unwrap().unwrap();
+            let mut base = record.location_dots();
+            base.retain(|_| replaces_location);
+            let assertion = RecordChange::Move {
+                id: file,
+                base,
+                parent: FileId::ROOT,
+                name: name(asserted),
+                prev: None,
+            };
+            let deletion = w.delete(&seen, "/x");
+
+            let a = w.commit(1, &[o], 2, "assert", &[assertion]);
+            let b = w.commit(2, &[a], 3, "delete", &deletion);
+            assert_listing(&mut w, &[b], expected);
+        }
     }
 }
 
