@@ -43,9 +43,10 @@ impl DatabaseLog<'_> {
         Some(!has_journal_ended(&self.read(0, JOURNAL_HEADER_BYTES)?))
     }
 
-    /// Returns whether the log is known to hold a transaction.
+    /// Returns whether the log holds a transaction. A restart in place leaves a committed journal in the store, where
+    /// only the handle of its program shows that it is in use.
     pub(super) fn is_live(self) -> bool {
-        self.has_transaction() == Some(true)
+        self.has_transaction().unwrap_or(self.inode.writers > 0)
     }
 
     /// Returns false only if the log is known to hold no transaction.

@@ -56,9 +56,8 @@ fn open_for_writing(f: &VolumeFs, path: &str) -> InodeNumber {
     ino
 }
 
-/// Opens `db` and its log as SQLite does in WAL mode, and returns the log.
-fn connect(f: &VolumeFs) -> InodeNumber {
-    let shared = FileLock {
+fn shared_lock(f: &VolumeFs) -> FileLock {
+    FileLock {
         family: LockFamily::Range,
         owner: 1,
         start: 0x4000_0002,
@@ -66,8 +65,12 @@ fn connect(f: &VolumeFs) -> InodeNumber {
         is_exclusive: false,
         pid: 1,
         handle: f.lock_handle(1),
-    };
-    f.restore_locks(&[(open_for_writing(f, "db"), shared)]);
+    }
+}
+
+/// Opens `db` and its log as SQLite does in WAL mode, and returns the log.
+fn connect(f: &VolumeFs) -> InodeNumber {
+    f.restore_locks(&[(open_for_writing(f, "db"), shared_lock(f))]);
     open_for_writing(f, "db-wal")
 }
 
@@ -128,6 +131,30 @@ fn a_database_keeps_its_log_until_the_next_process_has_the_locks() {
     put(&reader, "other", "");
     meet(&writer, &reader);
     assert_files(&writer, &reader, &[("db", "\0newer"), ("other", "")]);
+    stop_nodes(&[&writer, &reader]);
+}
+
+/// The program keeps its lock and never syncs, so only its journal tells that the transaction has ended.
+#[test]
+fn a_journal_from_before_a_restart_covers_the_rest_of_its_transaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let [writer, reader] = start_nodes(dir.path());
+    put(&writer, "db", "\0pages");
+    put(&writer, "db-journal", "earlier pages");
+    meet(&writer, &reader);
+    let [database, journal] = ["db", "db-journal"].map(|name| open_for_writing(&writer, name));
+    let exclusive = FileLock {
+        start: 0x4000_0000,
+        is_exclusive: true,
+        ..shared_lock(&writer)
+    };
+    writer.restore_locks(&[(database, exclusive)]);
+
+    let writer = restart_in_place(&writer, &dir.path().join("1"), 1);
+    writer.write(database, 0, b"\0newer").unwrap();
+    writer.write(journal, 0, &[0; 13]).unwrap();
+    send(&writer, &reader);
+    assert_eq!(tree_contents(&reader)["/db"].3, b"\0newer");
     stop_nodes(&[&writer, &reader]);
 }
 
