@@ -77,31 +77,29 @@ pub fn size(repo: &Path) -> io::Result<RepoSize> {
 /// after.
 ///
 /// Safe against concurrent readers, writers, git processes and power loss. Waits for a running
-/// repack and runs at the lowest CPU priority.
+/// repack, and packs at the lowest CPU priority.
 ///
 /// # Errors
 /// Fails on I/O or git errors, without losing objects.
 pub fn gc(repo: &BareRepo) -> io::Result<GcSizes> {
     let _guard = repo.lock_packing();
-    run_at_low_priority(|| {
-        let before = size(repo.path())?;
-        let scratch = tempfile::Builder::new()
-            .prefix("gc-")
-            .tempdir_in(repo.incoming_dir())?;
-        let old = write_combined_pack(repo, scratch.path())?;
-        repo.replace_packs(|| {
-            old.iter().try_for_each(|p| remove(p))?;
-            if has_loose(repo.path())? {
-                run(git(repo.path()).args(["prune-packed", "-q"]))?;
-            }
-            durable::sync_dir(&repo.pack_dir())
-        })?;
-        write_commit_graph(repo, scratch.path())?;
-        Ok(GcSizes {
-            before,
-            after: size(repo.path())?,
-        })
-    })?
+    let before = size(repo.path())?;
+    let scratch = tempfile::Builder::new()
+        .prefix("gc-")
+        .tempdir_in(repo.incoming_dir())?;
+    let old = run_at_low_priority(|| write_combined_pack(repo, scratch.path()))??;
+    repo.replace_packs(|| {
+        old.iter().try_for_each(|p| remove(p))?;
+        if has_loose(repo.path())? {
+            run(git(repo.path()).args(["prune-packed", "-q"]))?;
+        }
+        durable::sync_dir(&repo.pack_dir())
+    })?;
+    run_at_low_priority(|| write_commit_graph(repo, scratch.path()))??;
+    Ok(GcSizes {
+        before,
+        after: size(repo.path())?,
+    })
 }
 
 /// Durably writes the combined pack. Returns the index paths of the now redundant packs.

@@ -35,6 +35,8 @@ use super::tether::TetheredGroup;
 const DELTA_SEARCH_PACKS_MAX: usize = if cfg!(test) { 100 } else { 1000 };
 /// A higher pack count makes the repack run at normal priority.
 const LOW_PRIORITY_PACKS_MAX: usize = 3000;
+/// The name of the thread of [`run_at_low_priority`].
+pub(super) const LOW_PRIORITY_THREAD: &str = "repack-work";
 /// Interval for checking the pack count during a repack.
 const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 500 });
 
@@ -158,8 +160,7 @@ fn search_new_packs(repo: &BareRepo, packs: &mut Vec<MergeablePack>) -> io::Resu
         if count < 2 {
             break;
         }
-        let merge = || merge_packs(repo, &new[..count], DeltaSearch::Afresh);
-        let Some(merged) = run_at_low_priority(merge)?? else {
+        let Some(merged) = merge_packs(repo, &new[..count], DeltaSearch::Afresh)? else {
             break;
         };
         new.drain(..count);
@@ -171,17 +172,10 @@ fn search_new_packs(repo: &BareRepo, packs: &mut Vec<MergeablePack>) -> io::Resu
 
 /// Merges packs with as much search as the backlog of other packs allows. Returns the result if it may be merged again.
 fn merge_despite_backlog(repo: &BareRepo, old: &[MergeablePack]) -> io::Result<Vec<MergeablePack>> {
-    if let Some(merged) = run_at_low_priority(|| merge_packs(repo, old, DeltaSearch::AcrossPacks))??
-    {
+    if let Some(merged) = merge_packs(repo, old, DeltaSearch::AcrossPacks)? {
         return Ok(merged);
     }
-    let merge = || merge_packs(repo, old, DeltaSearch::SmallObjectsOnly);
-    let merged = if count_packs(repo.path())? <= LOW_PRIORITY_PACKS_MAX {
-        run_at_low_priority(merge)??
-    } else {
-        merge()?
-    };
-    Ok(merged.unwrap_or_default())
+    Ok(merge_packs(repo, old, DeltaSearch::SmallObjectsOnly)?.unwrap_or_default())
 }
 
 /// Replaces the small packs by one, without git and without deltas. A repository cannot open more
@@ -224,6 +218,8 @@ fn merge_small_packs(repo: &BareRepo) -> io::Result<()> {
 }
 
 /// Runs `work` on a thread with the lowest CPU priority. Child processes inherit the priority.
+///
+/// `work` must take no lock of the repository. A busy machine can pause the thread for seconds, and every lookup would wait.
 pub(super) fn run_at_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let nice = || {
         if let Err(e) = rustix::process::setpriority_process(None, 19) {
@@ -233,7 +229,7 @@ pub(super) fn run_at_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> i
     };
     std::thread::scope(|s| {
         let thread = std::thread::Builder::new()
-            .name("repack".to_owned())
+            .name(LOW_PRIORITY_THREAD.to_owned())
             .spawn_scoped(s, nice)?;
         let died = |_| io::Error::other("the repack thread panicked");
         thread.join().map_err(died)
@@ -316,6 +312,34 @@ fn merge_packs(
     packs: &[MergeablePack],
     search: DeltaSearch,
 ) -> io::Result<Option<Vec<MergeablePack>>> {
+    let write = || write_merged_pack(repo, packs, search);
+    let written = if count_packs(repo.path())? <= LOW_PRIORITY_PACKS_MAX {
+        run_at_low_priority(write)??
+    } else {
+        write()?
+    };
+    let Some(PackReplacement { new, redundant }) = written else {
+        return Ok(None);
+    };
+    repo.replace_packs(|| redundant.iter().try_for_each(|index| remove(index)))?;
+    Ok(Some(
+        new.into_iter().filter_map(MergeablePack::at).collect(),
+    ))
+}
+
+/// The indexes of the packs that a merge has installed, and of those that can go.
+#[derive(Default)]
+struct PackReplacement {
+    new: BTreeSet<PathBuf>,
+    redundant: Vec<PathBuf>,
+}
+
+/// Durably writes one pack with the objects of `packs`. Returns `None` if the search was abandoned.
+fn write_merged_pack(
+    repo: &BareRepo,
+    packs: &[MergeablePack],
+    search: DeltaSearch,
+) -> io::Result<Option<PackReplacement>> {
     let should_continue = || {
         search == DeltaSearch::SmallObjectsOnly
             || count_packs(repo.path()).map_or(true, |count| count <= DELTA_SEARCH_PACKS_MAX)
@@ -332,7 +356,7 @@ fn merge_packs(
         }
     }
     if old.len() < 2 {
-        return Ok(Some(Vec::new()));
+        return Ok(Some(PackReplacement::default()));
     }
 
     let scratch = tempfile::tempdir_in(repo.incoming_dir())?;
@@ -358,10 +382,7 @@ fn merge_packs(
 
     let new = install_packs(repo, scratch.path(), stdout_or_error(output))?;
     let redundant = redundant_packs(&old - &new, &new)?;
-    repo.replace_packs(|| redundant.iter().try_for_each(|index| remove(index)))?;
-    Ok(Some(
-        new.into_iter().filter_map(MergeablePack::at).collect(),
-    ))
+    Ok(Some(PackReplacement { new, redundant }))
 }
 
 /// Returns the `old` packs fully contained in the `new` packs and not protected by a `.keep` file.
