@@ -77,7 +77,7 @@ pub fn size(repo: &Path) -> io::Result<RepoSize> {
 /// after.
 ///
 /// Safe against concurrent readers, writers, git processes and power loss. Waits for a running
-/// repack, and packs at the lowest CPU priority.
+/// repack, and runs git at the lowest CPU priority.
 ///
 /// # Errors
 /// Fails on I/O or git errors, without losing objects.
@@ -87,7 +87,7 @@ pub fn gc(repo: &BareRepo) -> io::Result<GcSizes> {
     let scratch = tempfile::Builder::new()
         .prefix("gc-")
         .tempdir_in(repo.incoming_dir())?;
-    let old = run_at_low_priority(|| write_combined_pack(repo, scratch.path()))??;
+    let old = write_combined_pack(repo, scratch.path())?;
     repo.replace_packs(|| {
         old.iter().try_for_each(|p| remove(p))?;
         if has_loose(repo.path())? {
@@ -95,7 +95,7 @@ pub fn gc(repo: &BareRepo) -> io::Result<GcSizes> {
         }
         durable::sync_dir(&repo.pack_dir())
     })?;
-    run_at_low_priority(|| write_commit_graph(repo, scratch.path()))??;
+    write_commit_graph(repo, scratch.path())?;
     Ok(GcSizes {
         before,
         after: size(repo.path())?,
@@ -111,7 +111,7 @@ fn write_combined_pack(repo: &BareRepo, scratch: &Path) -> io::Result<Vec<PathBu
         "--pack-loose-unreachable",
         "--honor-pack-keep",
     ];
-    let output = run(&mut pack_objects(repo, scratch, &[], &everything));
+    let output = run_at_low_priority(|| run(&mut pack_objects(repo, scratch, &[], &everything)))?;
     let new = install_packs(repo, scratch, output)?;
     let old: BTreeSet<PathBuf> = before.difference(&new).cloned().collect();
     redundant_packs(old, &new)
@@ -180,10 +180,12 @@ fn write_commit_graph(repo: &BareRepo, scratch: &Path) -> io::Result<()> {
     let objects = scratch.join("objects");
     fs::create_dir(&objects)?;
     let alternate = std::path::absolute(repo.path().join("objects"))?;
-    run(git(repo.path())
+    let mut command = git(repo.path());
+    command
         .env("GIT_OBJECT_DIRECTORY", &objects)
         .env("GIT_ALTERNATE_OBJECT_DIRECTORIES", alternate)
-        .args(["commit-graph", "write", "--reachable"]))?;
+        .args(["commit-graph", "write", "--reachable"]);
+    run_at_low_priority(|| run(&mut command))??;
     let from = objects.join("info/commit-graph");
     // git writes no graph for a repository that is shallow or has no commits.
     if !from.exists() {
