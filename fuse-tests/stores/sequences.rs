@@ -253,9 +253,10 @@ impl StoreSequence {
         let mut states = Vec::new();
         for side in &conflict.copies {
             choices.push(side.path.to_string());
-            states.push(match conflict.store {
-                Some(_) => self.program.verify(&side_directory(node, side)),
-                None => self.verify_alone(&node.at(side.path.to_string())),
+            states.push(if side.path.to_string().contains(".conflict-") {
+                self.verify_alone(&node.at(side.path.to_string()))
+            } else {
+                self.program.verify(&side_directory(node, side))
             });
         }
         // A database that neither side has left with a log is one ordinary file, whose main version is a side too.

@@ -45,10 +45,9 @@ pub(super) fn find_store(
     path: &VolumePath,
 ) -> CommandResult<Option<UnsettledStore>> {
     let stores = history.unsettled_stores(now)?;
-    Ok(stores
-        .iter()
-        .find(|store| store.identity.path() == *path)
-        .cloned())
+    let store = stores.iter().find(|store| store.identity.path() == *path);
+    let offered = store.map(|store| history.offer_copies(now, store));
+    Ok(offered.transpose()?)
 }
 
 /// Returns the positions of the sides that have the content of a conflict copy beside the store's file.

@@ -353,7 +353,7 @@ impl VolumeHistory {
                 .all(|place| place.part_of(&conflict.path).is_none())
         });
         for store in stores.iter() {
-            all.push(self.describe_store(now, store)?);
+            all.push(self.describe_store(now, &self.offer_copies(now, store)?)?);
         }
         all.sort_by(|a, b| a.path.cmp(&b.path));
         let all = Arc::new(all);

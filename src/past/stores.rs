@@ -21,7 +21,7 @@ use cellfs_storage::chunk::manifest;
 use cellfs_storage::git::objects::{ObjectKind, ObjectStore};
 use serde::{Deserialize, Serialize};
 
-use super::conflicts::{PathConflict, PathConflictVersion};
+use super::conflicts::{PathConflict, PathConflictVersion, stamp_of};
 use super::restore::RestorePlan;
 use super::timeline::HistoryAncestry;
 use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
@@ -148,6 +148,50 @@ impl VolumeHistory {
         format: &'static StoreFormat,
     ) -> HistoryResult<Option<StoreContents>> {
         Ok(side.read_contents(self.source(&*self.repo), format)?)
+    }
+
+    /// Returns the store with a further side for each conflict copy that a side has of the store's file. Such a copy
+    /// dates from a time when the file was no store, and no other side need have its content.
+    ///
+    /// # Errors
+    /// Fails if the records cannot be read.
+    pub fn offer_copies(
+        &self,
+        now: &HistoryTip,
+        store: &UnsettledStore,
+    ) -> HistoryResult<UnsettledStore> {
+        let mut offered = store.clone();
+        let format = store.identity.widest_format();
+        if format.is_directory() {
+            return Ok(offered);
+        }
+        let mut versions = Vec::new();
+        for side in store.sides.iter().filter(|side| !side.is_mixture) {
+            let members = self.side_contents(side, format)?.unwrap_or_default().0;
+            let own = members.into_iter().filter(|member| member.key.is_empty());
+            versions.extend(own.map(|member| (side, member.entry)));
+        }
+        versions.sort_by_key(|(_, entry)| entry.role != EntryRole::Main);
+
+        let src = self.source(&*self.repo);
+        let mut known = BTreeSet::new();
+        for (side, entry) in versions {
+            if !known.insert(entry.blob) || entry.role == EntryRole::Main {
+                continue;
+            }
+            let path = side.place(format).directory().join(&entry.name);
+            let stamp = stamp_of(src, &commit::state_of(src.objs, &side.commit)?, &entry)?;
+            let author = self.commits_by_stamp(&now.heads, &BTreeSet::from_iter(stamp))?;
+            let author = author.into_values().next();
+            offered.sides.push(StoreSide {
+                path: path.as_bytes().to_vec(),
+                node: author.as_ref().map_or(side.node, |author| author.node),
+                name: author.map_or_else(|| side.name.clone(), |author| self.node_name(&author)),
+                changed: stamp.unwrap_or(side.changed),
+                ..side.clone()
+            });
+        }
+        Ok(offered)
     }
 
     /// Describes an unsettled store as one conflict. Its copies are the sides, in their order.

@@ -110,7 +110,14 @@ impl StoreContents {
             let (Ok(name), Some(part)) = (name, place.format.part_of(key)) else {
                 continue;
             };
-            for entry in visible::entries_for_name(at.src, at.state, dirs, &name)? {
+            let mut entries = visible::entries_for_name(at.src, at.state, dirs, &name)?;
+            if entries.is_empty() && key.is_empty() {
+                // Under its own name, a conflict copy is a whole state.
+                let copy = visible::lookup(at.src, at.state, dirs, &name)?;
+                let role = EntryRole::Main;
+                entries.extend(copy.map(|copy| VisibleEntry { role, ..copy }));
+            }
+            for entry in entries {
                 if entry.kind != FileKind::Dir {
                     let key = key.to_vec();
                     self.0.push(StoreMember { key, entry, part });

@@ -4,6 +4,7 @@ use cellfs_base::id::BranchId;
 use cellfs_base::stamp::Dot;
 use cellfs_model::merge::intent::IntentContext;
 use cellfs_model::merge::view::dot_of;
+use cellfs_model::merge::visible::EntryRole;
 use cellfs_model::record::ancestry::{Ancestry, AncestryOrder};
 use cellfs_model::record::commit::{self, RecordCommit, has_seen};
 use cellfs_model::record::draft::DotResolver;
@@ -137,7 +138,9 @@ impl SideCandidate {
             return Ok(side);
         };
         let is_news = |dot: Dot| others.iter().any(|other| !other.has_seen(dot));
-        let written = state.contents.data().filter_map(|member| {
+        let members = state.contents.data();
+        let members = members.filter(|member| member.entry.role == EntryRole::Main);
+        let written = members.filter_map(|member| {
             let dot = member
                 .dots()
                 .map(|(_, dot)| dot)

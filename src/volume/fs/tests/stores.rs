@@ -134,7 +134,7 @@ fn settle(f: &VolumeFs, position: Option<usize>) {
     let history = history_of(f);
     let made = f.volume().apply_changes(move |view, stage, mint| {
         let now = history_tip(view);
-        let store = history.unsettled_stores(&now)?[0].clone();
+        let store = history.offer_copies(&now, &history.unsettled_stores(&now)?[0])?;
         let choice = StoreChoice {
             place: &store.identity.place().unwrap(),
             side: position.map(|position| &store.sides[position]),
@@ -333,6 +333,33 @@ fn an_unsettled_file_is_refused_with_its_log() {
     assert_eq!(paths.map(|path| is_refused(a, path)), [true, true, false]);
     take(a, "n2");
     assert_eq!(paths.map(|path| is_refused(a, path)), [false; 3]);
+}
+
+#[test]
+fn a_conflict_copy_from_before_a_file_became_a_store_is_a_side() {
+    let mut taken = Vec::new();
+    for position in 0..3 {
+        let cell = StoreTestCell::new(3, &["d=\0"]);
+        let [a, b, c] = &cell.nodes[..] else { panic!() };
+        change(a, &["d=\0a"]);
+        change(b, &["d=\0b"]);
+        change(c, &["d.wal=c"]);
+        pull(b.volume(), a.volume());
+        change(a, &["unrelated="]);
+        assert_eq!(describe_conflicts(a), ["d"]);
+        change(a, &["unrelated"]);
+        pull(a.volume(), b.volume());
+        cell.meet();
+        assert_eq!(cell.listed(), ["d: duckdb n1 n2 n3"]);
+
+        let author = list_conflicts(c)[0].copies[position].name.clone();
+        settle(c, Some(position));
+        cell.meet();
+        assert_eq!(cell.listed(), [""; 0]);
+        taken.push(format!("{author}: {}", files_of(a).join(" ")));
+    }
+    taken.sort();
+    assert_eq!(taken, ["n1: d=\0a", "n2: d=\0b", "n3: d=\0 d.wal=c"]);
 }
 
 /// Returns three nodes, of which the first two have changed the vault and have not met.
