@@ -202,7 +202,7 @@ fn start(
 
     remembered.describe_start(process.matches, &options)?;
     refuse_start_in_backup(&options.state)?;
-    wait_for_socket_of_killed_node(&options.state);
+    wait_for_socket_of_former_node(&options.state);
     if args.new_identity {
         prepare_new_identity(args, &mut options)?;
     }
@@ -321,11 +321,11 @@ fn prepare_new_identity(args: &NodeArgs, options: &mut NodeOptions) -> CommandRe
     Ok(())
 }
 
-/// Keeps a killed node from being taken for a running one.
+/// Keeps a killed or replaced node from being taken for a running one.
 ///
 /// A child that the node had just created holds its control socket until the child has started its program. A question
 /// on that socket ends when the socket closes, whereas a node in another process namespace answers it.
-fn wait_for_socket_of_killed_node(state: &Path) {
+fn wait_for_socket_of_former_node(state: &Path) {
     if StateLock::has_unknown_holder(state)
         && let Ok(Some(mut client)) = ControlClient::try_connect(state)
     {

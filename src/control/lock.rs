@@ -105,11 +105,11 @@ impl StateLock {
         File::open(dir.join("lock")).is_ok_and(|file| has_owner(&file))
     }
 
-    /// Returns whether the lock is held in the name of a process that does not exist here: a killed node whose child
-    /// has not started its program yet, or a node in another process namespace.
+    /// Returns whether the lock is held, but by no other process that exists here. The holder is then a node in another
+    /// process namespace, or a former node's child that has not started its program yet.
     #[must_use]
     pub fn has_unknown_holder(dir: &Path) -> bool {
-        Self::holder(dir).is_some_and(|pid| !process_exists(pid))
+        Self::holder(dir).is_some_and(|pid| !is_other_process(pid))
     }
 
     /// Returns the id of the process holding the lock, if any.
@@ -125,17 +125,18 @@ fn has_owner(file: &File) -> bool {
     probe.and_then(|()| flock(file, FlockOperation::Unlock)) == Err(Errno::WOULDBLOCK)
 }
 
-/// Returns whether the lock has an owner, and the process that the file names exists.
+/// Returns whether the lock has an owner, and the file names another process that exists.
 fn has_living_owner(file: &mut File) -> bool {
-    has_owner(file) && read_pid(file).is_none_or(process_exists)
+    has_owner(file) && read_pid(file).is_none_or(is_other_process)
 }
 
-fn process_exists(pid: u32) -> bool {
-    Path::new("/proc").join(pid.to_string()).exists()
+/// A node that restarts in place keeps its id, so that id names the former node.
+fn is_other_process(pid: u32) -> bool {
+    pid != std::process::id() && Path::new("/proc").join(pid.to_string()).exists()
 }
 
 /// Returns false if the lock has an owner. Waits for the processes that only ask whether it has one, and for the child
-/// of a killed node, which shares the lock until it has started its program.
+/// of a former node, which shares the lock until it has started its program.
 fn lock_exclusively(file: &mut File) -> Result<bool, Errno> {
     let began = Instant::now();
     loop {
@@ -174,19 +175,21 @@ mod tests {
     }
 
     #[test]
-    fn the_child_of_a_killed_node_keeps_nobody_out() {
-        let dir = tempfile::tempdir().expect("tempdir");
-        let path = dir.path().join("lock");
-        std::fs::write(&path, "4000000000\n").expect("written");
-        let inherited = File::open(path).expect("opened");
-        flock(&inherited, FlockOperation::LockExclusive).expect("locked");
-        assert!(StateLock::has_unknown_holder(dir.path()));
-        std::thread::spawn(move || {
-            std::thread::sleep(Duration::from_millis(100));
-            drop(inherited);
-        });
-        let _lock = StateLock::acquire(dir.path()).expect("free");
-        assert!(!StateLock::has_unknown_holder(dir.path()));
+    fn the_child_of_a_killed_or_restarted_node_keeps_nobody_out() {
+        for former in [4_000_000_000, std::process::id()] {
+            let dir = tempfile::tempdir().expect("tempdir");
+            let path = dir.path().join("lock");
+            std::fs::write(&path, format!("{former}\n")).expect("written");
+            let inherited = File::open(path).expect("opened");
+            flock(&inherited, FlockOperation::LockExclusive).expect("locked");
+            assert!(StateLock::has_unknown_holder(dir.path()));
+            std::thread::spawn(move || {
+                std::thread::sleep(Duration::from_millis(100));
+                drop(inherited);
+            });
+            let _lock = StateLock::acquire(dir.path()).expect("free");
+            assert_eq!(StateLock::holder(dir.path()), Some(std::process::id()));
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use cellfs_control::client::ControlClient;
 use cellfs_control::failure::CommandResult;
 
 use super::{
-    CommandCaller, ProcessContext, node_plan, volume_plan, wait_for_socket_of_killed_node,
+    CommandCaller, ProcessContext, node_plan, volume_plan, wait_for_socket_of_former_node,
 };
 use crate::cli::adopt::AdoptionTerms;
 use crate::cli::cells::{hints, new_cell};
@@ -102,7 +102,7 @@ impl StartPlan {
     ) -> CommandResult<()> {
         let state = args.read_sources(&[])?.state_dir();
         let state = state.map_err(to_usage_error)?;
-        wait_for_socket_of_killed_node(&state);
+        wait_for_socket_of_former_node(&state);
         if !args.new_identity && matches!(ControlClient::try_connect(&state), Ok(Some(_))) {
             return Ok(());
         }
