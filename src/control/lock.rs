@@ -1,7 +1,7 @@
 //! One daemon per state directory: `<state>/lock`, held with `flock` for the daemon's life.
 
 use std::fs::{File, OpenOptions};
-use std::io::{Read, Seek};
+use std::io::{ErrorKind, Read, Seek};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -105,8 +105,8 @@ impl StateLock {
         File::open(dir.join("lock")).is_ok_and(|file| has_owner(&file))
     }
 
-    /// Returns whether the lock is held, but by no other process that exists here. The holder is then a node in another
-    /// process namespace, or a former node's child that has not started its program yet.
+    /// Returns whether the lock is held, but by no other process that runs here. The holder is then a node in another
+    /// process namespace, a node that is dying, or a former node's child that has not started its program yet.
     #[must_use]
     pub fn has_unknown_holder(dir: &Path) -> bool {
         Self::holder(dir).is_some_and(|pid| !is_other_process(pid))
@@ -125,14 +125,16 @@ fn has_owner(file: &File) -> bool {
     probe.and_then(|()| flock(file, FlockOperation::Unlock)) == Err(Errno::WOULDBLOCK)
 }
 
-/// Returns whether the lock has an owner, and the file names another process that exists.
+/// Returns whether the lock has an owner, and the file names another process that runs.
 fn has_living_owner(file: &mut File) -> bool {
     has_owner(file) && read_pid(file).is_none_or(is_other_process)
 }
 
-/// A node that restarts in place keeps its id, so that id names the former node.
+/// Returns whether `pid` is another process that still runs a program. A node that restarts in place keeps its id, and
+/// a killed one stays listed until its last thread has ended.
 fn is_other_process(pid: u32) -> bool {
-    pid != std::process::id() && Path::new("/proc").join(pid.to_string()).exists()
+    let program = std::fs::read_link(format!("/proc/{pid}/exe"));
+    pid != std::process::id() && !program.is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 /// Returns false if the lock has an owner. Waits for the processes that only ask whether it has one, and for the child
@@ -159,6 +161,8 @@ fn read_pid(file: &mut File) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
+    use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+
     use super::*;
 
     #[test]
@@ -176,7 +180,10 @@ mod tests {
 
     #[test]
     fn the_child_of_a_killed_or_restarted_node_keeps_nobody_out() {
-        for former in [4_000_000_000, std::process::id()] {
+        let mut dying = std::process::Command::new("true").spawn().expect("started");
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(Pid::from_child(&dying)), options).expect("ended");
+        for former in [4_000_000_000, dying.id(), std::process::id()] {
             let dir = tempfile::tempdir().expect("tempdir");
             let path = dir.path().join("lock");
             std::fs::write(&path, format!("{former}\n")).expect("written");
@@ -190,6 +197,7 @@ mod tests {
             let _lock = StateLock::acquire(dir.path()).expect("free");
             assert_eq!(StateLock::holder(dir.path()), Some(std::process::id()));
         }
+        dying.wait().expect("reaped");
     }
 
     #[test]
