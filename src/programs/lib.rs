@@ -30,8 +30,10 @@ pub use stores::find_changed_in_use;
 pub use stores::formats::{LogOwner, is_log_directory, owner_of_log};
 
 // Are they busy?
-pub use git::gate::{COMMAND_PATIENCE, COMMAND_POLL_INTERVAL, ClosedCommandGate, CommandGate};
-pub use git::layout::{has_locks_below, is_lock_name};
+pub use git::gate::{
+    COMMAND_PATIENCE, COMMAND_POLL_INTERVAL, ClosedCommandGate, CommandGate, OvertakenLock,
+};
+pub use git::layout::{has_locks_below, is_lock_name, name_under_lock};
 pub use sqlite::open::{
     CHECKPOINT_BYTE, DatabaseActivity, DatabaseTable, EXCLUSIVE_BYTE, HandedDatabase, LOCK_BYTES,
     OpenDatabase, RESERVED_BYTE,

@@ -242,6 +242,8 @@ pub struct Volume {
     /// The sizes that mounts report for files that have just grown.
     pub size_holds: size_holds::SizeHolds,
     command_gate: CommandGate,
+    /// What the folders showed when this process took them over.
+    inherited_view: OnceLock<View>,
     saved_indexes: local_index::SavedIndexes,
     listener: Arc<dyn CommitListener>,
     /// Lets an `fsync` wait for other nodes.
@@ -393,6 +395,7 @@ impl Volume {
             mounts,
             size_holds: size_holds::SizeHolds::default(),
             command_gate: CommandGate::default(),
+            inherited_view: OnceLock::new(),
             saved_indexes: local_index::SavedIndexes::default(),
             listener,
             levels: Default::default(),
@@ -421,6 +424,11 @@ impl Volume {
             volume.holds.load(start);
         }
         volume.holds.load_late_commits();
+        if start == VolumeStart::TakeOver {
+            volume
+                .inherited_view
+                .get_or_init(|| volume.lock().view.clone());
+        }
         volume.pushes.load_positions();
         let me = volume.clone();
         let thread = std::thread::Builder::new().name(format!("vol-{}", volume.name()));

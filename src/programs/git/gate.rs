@@ -5,8 +5,8 @@
 //! of the command, so other nodes see no half of it. A merge into a git directory waits too, and
 //! then keeps new locks waiting, so git never writes over a state that it has not read.
 //!
-//! Invariant: every wait is short, because a lock can stay for good. Threads: any. The lock of the
-//! gate is taken last.
+//! Invariant: every wait is short, because a lock can stay for good. A merge can therefore overtake a
+//! lock, and the gate tells which. Threads: any. The lock of the gate is taken last.
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use cellfs_base::id::InodeNumber;
+use cellfs_base::id::{InodeNumber, Oid};
 use cellfs_base::name::EntryName;
 use cellfs_base::sync::lock;
 use lru::LruCache;
@@ -30,18 +30,39 @@ const MERGE_PATIENCE: Duration = Duration::from_secs(5);
 pub const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const LOCK_DIRECTORIES_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 
+/// A lock that exists.
+#[derive(Debug)]
+struct ExistingLock {
+    git_dir: InodeNumber,
+    /// The content of the locked file when the lock was taken.
+    content: Option<Oid>,
+    /// The merges that had ended by then.
+    merge_count: u64,
+}
+
+/// A lock during which a merge has gone ahead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OvertakenLock {
+    /// The locked file had this content when the lock was taken.
+    Known(Option<Oid>),
+    /// The lock is older than this process.
+    Inherited,
+}
+
 /// The locks and processes of git commands. Pure: callers pass in the time.
 #[derive(Debug, Default)]
 struct GitCommands {
     /// When each lock was taken.
     locks: HashMap<(InodeNumber, EntryName), Instant>,
-    /// The git directory of each lock that exists, however old it is.
-    locked_directories: HashMap<(InodeNumber, EntryName), InodeNumber>,
+    /// Each lock that this process has seen taken and that exists, however old it is.
+    existing: HashMap<(InodeNumber, EntryName), ExistingLock>,
     /// The threads that took a lock, and when any lock was last taken or released after that.
     threads: HashMap<u32, Instant>,
     /// Since when a commit has waited.
     commit_waits_since: Option<Instant>,
     is_merging: bool,
+    /// The merges that have ended.
+    merge_count: u64,
 }
 
 impl GitCommands {
@@ -103,7 +124,9 @@ pub struct ClosedCommandGate<'a>(&'a CommandGate);
 
 impl Drop for ClosedCommandGate<'_> {
     fn drop(&mut self) {
-        lock(&self.0.commands).is_merging = false;
+        let mut commands = lock(&self.0.commands);
+        commands.is_merging = false;
+        commands.merge_count += 1;
         self.0.merge_ended.notify_all();
     }
 }
@@ -140,7 +163,7 @@ impl CommandGate {
         }
         let mut commands = lock(&self.commands);
         let key = (dir, name.clone());
-        commands.locked_directories.remove(&key);
+        commands.existing.remove(&key);
         if commands.locks.remove(&key).is_some() {
             let now = Instant::now();
             commands.threads.values_mut().for_each(|at| *at = now);
@@ -155,19 +178,40 @@ impl CommandGate {
         commands.threads.values_mut().for_each(|at| *at = now);
     }
 
-    /// Notes that a lock in the git directory `git_dir` exists now.
-    pub fn confirm_lock(&self, dir: InodeNumber, name: &EntryName, git_dir: InodeNumber) {
-        let key = (dir, name.clone());
-        lock(&self.commands).locked_directories.insert(key, git_dir);
+    /// Notes that a lock in the git directory `git_dir` exists now, for a file with the given content.
+    pub fn confirm_lock(
+        &self,
+        dir: InodeNumber,
+        name: &EntryName,
+        git_dir: InodeNumber,
+        content: Option<Oid>,
+    ) {
+        let mut commands = lock(&self.commands);
+        let existing = ExistingLock {
+            git_dir,
+            content,
+            merge_count: commands.merge_count,
+        };
+        commands.existing.insert((dir, name.clone()), existing);
     }
 
     /// Returns whether git has a lock in a git directory.
     pub fn is_locked(&self, git_dir: InodeNumber) -> bool {
         let commands = lock(&self.commands);
         commands
-            .locked_directories
+            .existing
             .values()
-            .any(|dir| *dir == git_dir)
+            .any(|existing| existing.git_dir == git_dir)
+    }
+
+    /// Describes an existing lock if a merge may have changed its file.
+    pub fn find_overtaken(&self, dir: InodeNumber, name: &EntryName) -> Option<OvertakenLock> {
+        let commands = lock(&self.commands);
+        let (overtaken, merge_count) = match commands.existing.get(&(dir, name.clone())) {
+            Some(existing) => (OvertakenLock::Known(existing.content), existing.merge_count),
+            None => (OvertakenLock::Inherited, 0),
+        };
+        (commands.is_merging || commands.merge_count > merge_count).then_some(overtaken)
     }
 
     /// Notes the thread that has just created a file, if that file is a lock.

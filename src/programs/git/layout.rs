@@ -67,6 +67,15 @@ pub fn is_lock_name(name: &[u8]) -> bool {
     name.ends_with(b".lock") || name == b"gc.pid" || name == b"packed-refs.new"
 }
 
+/// Returns the file that a lock is to replace, if git relies on that file staying as it has read it. An index may
+/// change, because git keeps its lock while an editor is open, and has made the commit before it replaces the index.
+#[must_use]
+pub fn name_under_lock(lock: &EntryName) -> Option<EntryName> {
+    let end = lock.as_bytes().iter().rposition(|byte| *byte == b'.')?;
+    let name = EntryName::new(&lock.as_bytes()[..end]).ok()?;
+    (name.as_bytes() != super::index_stat::INDEX_NAME).then_some(name)
+}
+
 /// Returns whether a running git takes a file of this name for unchanged while its inode stays. It
 /// would then write its old list of reftables over the new one.
 #[must_use]

@@ -4,17 +4,24 @@
 //! A lock that a commit has all the same is hidden on the other nodes. In an ordered
 //! directory a lock must exclude other nodes, and is replicated. Threads: any.
 
+use cellfs_base::id::Oid;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
+use cellfs_commits::view::View;
+use cellfs_model::merge::visible;
 use cellfs_model::record::change::PENDING_DOT;
 use cellfs_model::record::model::FileKind;
-use cellfs_programs::{has_locks_below, is_control_directory, is_lock_name};
+use cellfs_programs::{
+    OvertakenLock, has_locks_below, is_control_directory, is_lock_name, name_under_lock,
+};
 
+use super::errno::busy;
 use super::{FolderName, FsResult, VolumeFs};
 use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
 use crate::inodes::entry_class::EntryClass;
 use crate::inodes::inode::InodeNumber;
+use crate::inodes::inode_table::InodeTable;
 use crate::local::is_local_inode;
 
 impl VolumeFs {
@@ -143,13 +150,51 @@ impl VolumeFs {
         };
         let gate = &self.volume.command_gate;
         let is_new_lock = gate.take_lock(at.dir, at.name);
-        let created = create();
-        if created.is_ok() {
-            gate.confirm_lock(at.dir, at.name, control_dir);
-        } else if is_new_lock {
+        let table = self.volume.lock();
+        let content = self.content_under_lock(&table, &table.view, at);
+        drop(table);
+        let created = content.and_then(|content| {
+            create().inspect(|_| gate.confirm_lock(at.dir, at.name, control_dir, content))
+        });
+        if created.is_err() && is_new_lock {
             gate.cancel_lock(at.dir, at.name);
         }
         created
+    }
+
+    /// Returns the content that a view has for the file that the lock at `at` is to replace.
+    fn content_under_lock(
+        &self,
+        table: &InodeTable,
+        view: &View,
+        at: FolderName<'_>,
+    ) -> FsResult<Option<Oid>> {
+        let Some(name) = name_under_lock(at.name) else {
+            return Ok(None);
+        };
+        let dirs = &table.inode(at.dir)?.shown.dirs;
+        let entry = visible::lookup(self.volume.source(view), &view.state, dirs, &name)?;
+        Ok(entry.map(|entry| entry.blob))
+    }
+
+    /// Fails if a merge has changed the file under the lock at `at`. The lock would replace a ref that git has not read.
+    pub(super) fn require_unchanged_under_lock(
+        &self,
+        table: &InodeTable,
+        at: FolderName<'_>,
+    ) -> FsResult<()> {
+        let overtaken = self.volume.command_gate.find_overtaken(at.dir, at.name);
+        let seen = match (overtaken, self.volume.inherited_view.get()) {
+            (Some(OvertakenLock::Known(content)), _) => content,
+            (Some(OvertakenLock::Inherited), Some(view)) => {
+                self.content_under_lock(table, view, at)?
+            }
+            _ => return Ok(()),
+        };
+        if self.content_under_lock(table, &table.view, at)? != seen {
+            return Err(busy());
+        }
+        Ok(())
     }
 
     /// Returns whether git takes locks in a directory. The kernel must not cache the names there,

@@ -117,7 +117,11 @@ impl VolumeFs {
     ) -> FsResult<bool> {
         let ino = file.ino;
         let seen = self.target_at_request(to)?;
+        let is_lock = self.is_command_lock(from)?;
         let mut table = self.lock_names(&[to])?;
+        if is_lock {
+            self.require_unchanged_under_lock(&table, from)?;
+        }
         self.refresh_root(&mut table, from.dir)?;
         let hidden = table.inode(from.dir)?.children.get(from.name).copied();
         let now = clock::now_ns();

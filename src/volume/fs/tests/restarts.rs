@@ -11,6 +11,15 @@ fn take_over(old: &VolumeFs, dir: &Path, node: u8) -> VolumeFs {
     let frozen = old.volume().freeze().unwrap();
     let handed = dir.with_extension("handed");
     copy_state(dir, &handed);
+    // The next process knows the local files by their inode numbers.
+    let local = dir.join(crate::local::LOCAL_DIR);
+    if local.exists() {
+        let status = Command::new("cp")
+            .arg("-alf")
+            .args([&local, &handed])
+            .status();
+        assert!(status.unwrap().success());
+    }
     drop(frozen);
     old.volume().stop().unwrap();
     std::fs::remove_dir_all(dir).unwrap();
@@ -340,4 +349,37 @@ fn a_mount_learns_of_the_names_that_arrive_just_before_and_during_a_restart() {
     a.volume().end_take_over();
     assert!(list_names(2).is_empty());
     stop_nodes(&[&a, &b]);
+}
+
+#[test]
+fn a_lock_of_git_cannot_replace_a_ref_that_a_merge_has_changed_meanwhile() {
+    let own = ".git/refs/main";
+    let other = ".git/refs/other";
+    // Without a restart, the merge goes ahead once its patience ends.
+    for (restarts, changed) in [(true, own), (true, other), (false, own), (false, other)] {
+        let dir = tempfile::tempdir().unwrap();
+        let [mut a, b] = start_nodes(dir.path());
+        let git_dir = a.mkdir(ROOT_INO, b".git", 0o755, ME).unwrap().ino;
+        a.mkdir(git_dir, b"objects", 0o755, ME).unwrap();
+        let refs = a.mkdir(git_dir, b"refs", 0o755, ME).unwrap().ino;
+        put(&a, ".git/HEAD", "ref: refs/main\n");
+        put(&a, own, "base");
+        send(&a, &b);
+
+        let lock = a.create(refs, b"main.lock", 0o644, ME).unwrap().ino;
+        a.write(lock, 0, b"local").unwrap();
+        a.release(lock, true);
+        if restarts {
+            a = restart_in_place(&a, &dir.path().join("1"), 1);
+        }
+        put(&b, changed, "remote");
+        send(&b, &a);
+
+        let [from, to] =
+            ["main.lock", "main"].map(|name| RawFolderName::new(refs, name.as_bytes()));
+        let is_replaced = a.rename(from, to, RenameMode::Replace).is_ok();
+        let expected = if changed == own { "remote" } else { "local" };
+        assert_eq!((is_replaced, &*get(&a, own)), (changed != own, expected));
+        stop_nodes(&[&a, &b]);
+    }
 }
