@@ -111,7 +111,7 @@ fn write_combined_pack(repo: &BareRepo, scratch: &Path) -> io::Result<Vec<PathBu
         "--pack-loose-unreachable",
         "--honor-pack-keep",
     ];
-    let output = run_at_low_priority(|| run(&mut pack_objects(repo, scratch, &[], &everything)))?;
+    let output = run_at_low_priority(&mut pack_objects(repo, scratch, &[], &everything));
     let new = install_packs(repo, scratch, output)?;
     let old: BTreeSet<PathBuf> = before.difference(&new).cloned().collect();
     redundant_packs(old, &new)
@@ -185,7 +185,7 @@ fn write_commit_graph(repo: &BareRepo, scratch: &Path) -> io::Result<()> {
         .env("GIT_OBJECT_DIRECTORY", &objects)
         .env("GIT_ALTERNATE_OBJECT_DIRECTORIES", alternate)
         .args(["commit-graph", "write", "--reachable"]);
-    run_at_low_priority(|| run(&mut command))??;
+    run_at_low_priority(&mut command)?;
     let from = objects.join("info/commit-graph");
     // git writes no graph for a repository that is shallow or has no commits.
     if !from.exists() {

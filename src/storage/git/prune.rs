@@ -9,7 +9,6 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::MutexGuard;
 
 use cellfs_base::durable;
@@ -18,9 +17,7 @@ use cellfs_base::io_error::ignore_not_found;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::gc::{install_packs, pack_objects};
-use super::repack::{
-    git, list_ids, list_indexes, open_index, run_at_low_priority, stdout_or_error,
-};
+use super::repack::{git, list_ids, list_indexes, open_index, run, run_at_low_priority};
 use super::repair::is_intact_index;
 use super::repo::{BareRepo, PrunePermit};
 
@@ -66,7 +63,9 @@ impl ObjectList {
     /// Fails if git does.
     pub fn disk_bytes(&self, repo: &BareRepo) -> io::Result<u64> {
         let format = "--batch-check=%(objectsize:disk) %(rest)";
-        let out = self.feed(git(repo.path()).args(["cat-file", "--buffer", format]))?;
+        let out = run(git(repo.path())
+            .args(["cat-file", "--buffer", format])
+            .stdin(self.to_input()?))?;
         let size = |line: &str| {
             let (size, _) = line
                 .split_once(' ')
@@ -76,13 +75,12 @@ impl ObjectList {
         Ok(out.lines().filter_map(size).sum())
     }
 
-    fn feed(&self, command: &mut Command) -> io::Result<String> {
-        cellfs_base::git_program::require_git()?;
+    fn to_input(&self) -> io::Result<fs::File> {
         // A file in memory needs neither a thread that feeds git, nor room on a full disk.
         let mut input = fs::File::from(memfd_create("objects", MemfdFlags::CLOEXEC)?);
         input.write_all(&self.0)?;
         input.rewind()?;
-        stdout_or_error(command.stdin(input).output()?)
+        Ok(input)
     }
 }
 
@@ -145,11 +143,12 @@ impl KeptPacks {
         in_background: bool,
     ) -> io::Result<()> {
         let scratch = tempfile::tempdir_in(repo.incoming_dir())?;
-        let pack = || objects.feed(&mut pack_objects(repo, scratch.path(), &[], &[]));
+        let mut pack = pack_objects(repo, scratch.path(), &[], &[]);
+        pack.stdin(objects.to_input()?);
         let output = if in_background {
-            run_at_low_priority(pack)?
+            run_at_low_priority(&mut pack)
         } else {
-            pack()
+            run(&mut pack)
         };
         self.0.extend(install_packs(repo, scratch.path(), output)?);
         Ok(())

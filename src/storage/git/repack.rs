@@ -12,7 +12,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::io::{self, Seek};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use cellfs_base::disk_reserve::HELD_BYTES;
@@ -21,6 +21,7 @@ use cellfs_base::git_program::require_git;
 use cellfs_base::id::Oid;
 use cellfs_base::io_error::ignore_not_found;
 use cellfs_base::sync::lock;
+use rustix::process::{Pid, setpriority_process};
 
 use self::choice::{MergeablePack, choose_geometric, count_fitting, list_mergeable};
 use super::gc::{install_packs, pack_objects};
@@ -35,8 +36,6 @@ use super::tether::TetheredGroup;
 const DELTA_SEARCH_PACKS_MAX: usize = if cfg!(test) { 100 } else { 1000 };
 /// A higher pack count makes the repack run at normal priority.
 const LOW_PRIORITY_PACKS_MAX: usize = 3000;
-/// The name of the thread of [`run_at_low_priority`].
-pub(super) const LOW_PRIORITY_THREAD: &str = "repack-work";
 /// Interval for checking the pack count during a repack.
 const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 500 });
 
@@ -217,23 +216,14 @@ fn merge_small_packs(repo: &BareRepo) -> io::Result<()> {
     repo.replace_packs(|| old.iter().try_for_each(|p| remove(p)))
 }
 
-/// Runs `work` on a thread with the lowest CPU priority. Child processes inherit the priority.
+/// Gives a git that has started the lowest CPU priority.
 ///
-/// `work` must take no lock of the repository. A busy machine can pause the thread for seconds, and every lookup would wait.
-pub(super) fn run_at_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    let nice = || {
-        if let Err(e) = rustix::process::setpriority_process(None, 19) {
-            tracing::debug!(error = %e, "cannot lower the priority; repacking at normal priority");
-        }
-        work()
-    };
-    std::thread::scope(|s| {
-        let thread = std::thread::Builder::new()
-            .name(LOW_PRIORITY_THREAD.to_owned())
-            .spawn_scoped(s, nice)?;
-        let died = |_| io::Error::other("the repack thread panicked");
-        thread.join().map_err(died)
-    })
+/// No thread of the node gets that priority. A busy machine pauses such a thread for seconds, and with it the locks that
+/// it holds, the start of its children, and the release of a killed node's sockets.
+fn lower_priority(git: &Child) {
+    if let Err(e) = setpriority_process(Some(Pid::from_child(git)), 19) {
+        tracing::debug!(error = %e, "cannot lower the priority; repacking at normal priority");
+    }
 }
 
 /// Builds a single-threaded git command ignoring system and user configuration.
@@ -257,6 +247,17 @@ pub(super) fn run(command: &mut Command) -> io::Result<String> {
     stdout_or_error(command.output()?)
 }
 
+/// Like [`run`], at the lowest CPU priority.
+pub(super) fn run_at_low_priority(command: &mut Command) -> io::Result<String> {
+    require_git()?;
+    let git = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    lower_priority(&git);
+    stdout_or_error(git.wait_with_output()?)
+}
+
 pub(super) fn stdout_or_error(out: Output) -> io::Result<String> {
     if out.status.success() {
         return Ok(String::from_utf8_lossy(&out.stdout).into_owned());
@@ -274,6 +275,9 @@ fn run_while(
 ) -> io::Result<Option<Output>> {
     let group = TetheredGroup::start()?;
     let mut child = group.spawn(git.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+    if count_packs(repo).is_ok_and(|count| count <= LOW_PRIORITY_PACKS_MAX) {
+        lower_priority(&child);
+    }
     while child.try_wait()?.is_none() {
         if !should_continue() {
             drop(group);
@@ -312,34 +316,6 @@ fn merge_packs(
     packs: &[MergeablePack],
     search: DeltaSearch,
 ) -> io::Result<Option<Vec<MergeablePack>>> {
-    let write = || write_merged_pack(repo, packs, search);
-    let written = if count_packs(repo.path())? <= LOW_PRIORITY_PACKS_MAX {
-        run_at_low_priority(write)??
-    } else {
-        write()?
-    };
-    let Some(PackReplacement { new, redundant }) = written else {
-        return Ok(None);
-    };
-    repo.replace_packs(|| redundant.iter().try_for_each(|index| remove(index)))?;
-    Ok(Some(
-        new.into_iter().filter_map(MergeablePack::at).collect(),
-    ))
-}
-
-/// The indexes of the packs that a merge has installed, and of those that can go.
-#[derive(Default)]
-struct PackReplacement {
-    new: BTreeSet<PathBuf>,
-    redundant: Vec<PathBuf>,
-}
-
-/// Durably writes one pack with the objects of `packs`. Returns `None` if the search was abandoned.
-fn write_merged_pack(
-    repo: &BareRepo,
-    packs: &[MergeablePack],
-    search: DeltaSearch,
-) -> io::Result<Option<PackReplacement>> {
     let should_continue = || {
         search == DeltaSearch::SmallObjectsOnly
             || count_packs(repo.path()).map_or(true, |count| count <= DELTA_SEARCH_PACKS_MAX)
@@ -356,7 +332,7 @@ fn write_merged_pack(
         }
     }
     if old.len() < 2 {
-        return Ok(Some(PackReplacement::default()));
+        return Ok(Some(Vec::new()));
     }
 
     let scratch = tempfile::tempdir_in(repo.incoming_dir())?;
@@ -382,7 +358,10 @@ fn write_merged_pack(
 
     let new = install_packs(repo, scratch.path(), stdout_or_error(output))?;
     let redundant = redundant_packs(&old - &new, &new)?;
-    Ok(Some(PackReplacement { new, redundant }))
+    repo.replace_packs(|| redundant.iter().try_for_each(|index| remove(index)))?;
+    Ok(Some(
+        new.into_iter().filter_map(MergeablePack::at).collect(),
+    ))
 }
 
 /// Returns the `old` packs fully contained in the `new` packs and not protected by a `.keep` file.

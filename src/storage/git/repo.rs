@@ -21,7 +21,6 @@ use gix_pack::cache::lru::MemoryCappedHashmap;
 use super::batch::{ObjectBatch, ObjectForm};
 use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 use super::pack::{PackWriter, SyncedPack, read_entry, read_entry_header, sweep};
-use super::repack::LOW_PRIORITY_THREAD;
 use super::salvage::ObjectSalvager;
 use super::tail::{HeldBacklog, HeldObjects};
 
@@ -224,8 +223,6 @@ impl BareRepo {
 
     /// Rescans the pack directory to pick up packs installed by cellfs or written by git.
     pub fn refresh(&self) {
-        // Every lookup waits for the lock below.
-        debug_assert_ne!(std::thread::current().name(), Some(LOW_PRIORITY_THREAD));
         // gix rescans on a miss in this mode, so miss on purpose.
         let h = self.store.to_cache_arc();
         let miss = Oid::from([0x5a; 20]);
