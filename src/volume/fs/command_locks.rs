@@ -7,20 +7,20 @@
 use cellfs_base::id::Oid;
 use cellfs_base::name::EntryName;
 use cellfs_base::path::VolumePath;
-use cellfs_commits::view::View;
 use cellfs_model::merge::visible;
 use cellfs_model::record::change::PENDING_DOT;
 use cellfs_model::record::model::FileKind;
 use cellfs_programs::{
     OvertakenLock, has_locks_below, is_control_directory, is_lock_name, name_under_lock,
 };
+use cellfs_storage::git::objects::{ObjectKind, id_of};
 
 use super::errno::busy;
 use super::{FolderName, FsResult, VolumeFs};
 use crate::committing::demand::DemandScope;
 use crate::committing::plan::CommitPurpose;
 use crate::inodes::entry_class::EntryClass;
-use crate::inodes::inode::InodeNumber;
+use crate::inodes::inode::{InodeContent, InodeNumber};
 use crate::inodes::inode_table::InodeTable;
 use crate::local::is_local_inode;
 
@@ -150,9 +150,7 @@ impl VolumeFs {
         };
         let gate = &self.volume.command_gate;
         let is_new_lock = gate.take_lock(at.dir, at.name);
-        let table = self.volume.lock();
-        let content = self.content_under_lock(&table, &table.view, at);
-        drop(table);
+        let content = self.content_under_lock(&mut self.volume.lock(), at);
         let created = content.and_then(|content| {
             create().inspect(|_| gate.confirm_lock(at.dir, at.name, control_dir, content))
         });
@@ -162,36 +160,46 @@ impl VolumeFs {
         created
     }
 
-    /// Returns the content that a view has for the file that the lock at `at` is to replace.
+    /// Returns the id of what the folder shows in the file that the lock at `at` is to replace. A commit leaves it as it is.
     fn content_under_lock(
         &self,
-        table: &InodeTable,
-        view: &View,
+        table: &mut InodeTable,
         at: FolderName<'_>,
     ) -> FsResult<Option<Oid>> {
         let Some(name) = name_under_lock(at.name) else {
             return Ok(None);
         };
-        let dirs = &table.inode(at.dir)?.shown.dirs;
-        let entry = visible::lookup(self.volume.source(view), &view.state, dirs, &name)?;
-        Ok(entry.map(|entry| entry.blob))
+        let Some(ino) = table.child(self.volume.cx(), at.dir, &name)? else {
+            return Ok(None);
+        };
+        let inode = table.inode(ino)?;
+        Ok(Some(match &inode.data {
+            InodeContent::Memory(bytes) => id_of(ObjectKind::Blob, bytes),
+            _ => inode.shown.blob,
+        }))
     }
 
     /// Fails if a merge has changed the file under the lock at `at`. The lock would replace a ref that git has not read.
     pub(super) fn require_unchanged_under_lock(
         &self,
-        table: &InodeTable,
+        table: &mut InodeTable,
         at: FolderName<'_>,
     ) -> FsResult<()> {
         let overtaken = self.volume.command_gate.find_overtaken(at.dir, at.name);
-        let seen = match (overtaken, self.volume.inherited_view.get()) {
-            (Some(OvertakenLock::Known(content)), _) => content,
-            (Some(OvertakenLock::Inherited), Some(view)) => {
-                self.content_under_lock(table, view, at)?
+        let seen = match (
+            overtaken,
+            self.volume.inherited_view.get(),
+            name_under_lock(at.name),
+        ) {
+            (Some(OvertakenLock::Known(content)), ..) => content,
+            (Some(OvertakenLock::Inherited), Some(view), Some(name)) => {
+                let dirs = &table.inode(at.dir)?.shown.dirs;
+                let entry = visible::lookup(self.volume.source(view), &view.state, dirs, &name)?;
+                entry.map(|entry| entry.blob)
             }
             _ => return Ok(()),
         };
-        if self.content_under_lock(table, &table.view, at)? != seen {
+        if self.content_under_lock(table, at)? != seen {
             return Err(busy());
         }
         Ok(())

@@ -120,7 +120,7 @@ impl VolumeFs {
         let is_lock = self.is_command_lock(from)?;
         let mut table = self.lock_names(&[to])?;
         if is_lock {
-            self.require_unchanged_under_lock(&table, from)?;
+            self.require_unchanged_under_lock(&mut table, from)?;
         }
         self.refresh_root(&mut table, from.dir)?;
         let hidden = table.inode(from.dir)?.children.get(from.name).copied();

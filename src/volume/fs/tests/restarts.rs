@@ -366,6 +366,11 @@ fn a_lock_of_git_cannot_replace_a_ref_that_a_merge_has_changed_meanwhile() {
         put(&a, own, "base");
         send(&a, &b);
 
+        // The commit of this write comes while git has the lock, and is no change.
+        if changed == other {
+            a.volume().pause_commits();
+            put(&a, own, "earlier");
+        }
         let lock = a.create(refs, b"main.lock", 0o644, ME).unwrap().ino;
         a.write(lock, 0, b"local").unwrap();
         a.release(lock, true);
