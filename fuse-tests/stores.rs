@@ -467,3 +467,31 @@ fn an_unsettled_store_can_be_listed_moved_and_removed_but_not_opened() {
     resolve(&a, &path, b.name()).expect("settled");
     assert_eq!(a.read(&format!("{path}/000004.log")), "b");
 }
+
+#[needs::fuse]
+#[test]
+fn a_log_that_follows_a_conflict_stays_only_with_its_own_version() {
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let [a, b] = &nodes[..] else { panic!() };
+    a.write("first", "");
+    work_apart(a, b, || {
+        for (node, name) in [(a, "kept"), (a, "replaced"), (b, "kept"), (b, "replaced")] {
+            node.write(name, format!("\0{}", node.name()));
+        }
+    });
+    for (name, conflict) in ["kept", "replaced"].into_iter().zip(list_conflicts(a)) {
+        let log = format!("{name}.wal");
+        a.write(&log, "rows");
+        converge(&[a, b]);
+        let main = conflict.main.as_ref().expect("a version");
+        let chosen = if name == "kept" {
+            main
+        } else {
+            &conflict.copies[0]
+        };
+        resolve(a, name, &chosen.name).expect("resolved");
+        assert_eq!(a.at(&log).exists(), name == "kept");
+    }
+    assert_eq!(list_conflicts(a), []);
+}

@@ -19,6 +19,7 @@ use cellfs_volume::{ChangeRequest, Volume};
 
 use super::commands::{ConflictsCommand, MergesCommand, RequestedResolution, ResolveCommand};
 use super::reports::{ChangeReport, ConflictCheckout, ConflictPage, MergeLog};
+use super::stores::remove_replaced_logs;
 use super::{HistoryService, commit_plan, use_current_name};
 
 /// Maximum number of conflicts per response.
@@ -200,7 +201,10 @@ impl HistoryService {
             if !matches!(take, resolve::ConflictChoice::Main) {
                 refuse_database_with_journal(&volume, &history.conflict(&now, &at)?, &current)?;
             }
-            let changes = history.resolve(&now, &at, &take, stage)?;
+            let mut changes = history.resolve(&now, &at, &take, stage)?;
+            changes.extend(remove_replaced_logs(
+                &volume, &history, &now, &at, &changes,
+            )?);
             require_at_rest(&volume, &at)?;
             Ok(ChangeRequest {
                 changes,

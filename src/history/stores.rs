@@ -9,11 +9,14 @@ use std::time::{Duration, Instant};
 use cellfs_base::id::Oid;
 use cellfs_base::path::VolumePath;
 use cellfs_control::failure::{CommandError, CommandResult};
+use cellfs_model::merge::intent::{self, IntentContext};
+use cellfs_model::record::change::RecordChange;
 use cellfs_model::record::model::FileKind;
 use cellfs_past::conflicts::PathConflict;
 use cellfs_past::stores::{StoreChoice, path_in_revision};
 use cellfs_past::{HistoryError, HistoryTip, VolumeHistory};
-use cellfs_programs::stores::finder::StorePlace;
+use cellfs_programs::stores::contents::StoreContents;
+use cellfs_programs::stores::finder::{StoreFinder, StorePlace};
 use cellfs_programs::stores::formats::MemberPart;
 use cellfs_programs::stores::note::{StoreSide, UnsettledStore};
 use cellfs_storage::git::objects::ObjectStore;
@@ -193,6 +196,41 @@ pub(super) fn require_unused(
             .hint("end that program on all nodes. If none runs, remove the lock"));
     }
     Ok(())
+}
+
+/// Returns the removals that must accompany the `resolution` of the file at `path`. A store's logs fit only the version
+/// that its program has opened.
+pub(super) fn remove_replaced_logs(
+    volume: &Volume,
+    history: &VolumeHistory,
+    now: &HistoryTip,
+    path: &VolumePath,
+    resolution: &[RecordChange],
+) -> CommandResult<Vec<RecordChange>> {
+    let src = volume.store.source_of(&*now.stage);
+    let at = IntentContext {
+        src,
+        state: &now.state,
+    };
+    let place = StoreFinder::new(at)
+        .store_of(path)
+        .map_err(HistoryError::from)?;
+    let Some(place) = place.filter(|place| place.path == *path) else {
+        return Ok(Vec::new());
+    };
+    let contents = StoreContents::read(at, &place).map_err(HistoryError::from)?;
+    let chosen = resolution.iter().find_map(RecordChange::blob);
+    let mut removals = Vec::new();
+    // The logs of an unsettled store may belong to any of its sides.
+    if contents.0.first().map(|main| main.entry.blob) != chosen
+        && find_store(history, now, path)?.is_none()
+    {
+        for log in contents.data().filter(|member| !member.key.is_empty()) {
+            require_unused(volume, history, now, &place)?;
+            removals.extend(intent::delete(at, &log.entry).map_err(HistoryError::from)?);
+        }
+    }
+    Ok(removals)
 }
 
 impl HistoryService {
