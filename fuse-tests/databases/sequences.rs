@@ -247,7 +247,10 @@ impl DatabaseSequence {
                 restart_in_place(&self.nodes[writer]);
             }
         } else {
-            assert!(!self.nodes[writer].try_cli(&["sync"]).status.success());
+            // A connection that keeps its lock goes on using the file of a journal that it has rolled back.
+            let journal = std::fs::read(self.nodes[writer].at("app.db-journal"));
+            let is_logged = journal.is_ok_and(|bytes| bytes.first().is_some_and(|byte| *byte != 0));
+            assert!(is_logged || !self.nodes[writer].try_cli(&["sync"]).status.success());
         }
         if !self.rng.one_in(3) {
             self.cut_off(other);
