@@ -213,6 +213,11 @@ impl HistoryRemover {
         Ok(current.1.clone())
     }
 
+    /// Has the notes read again. [`Self::removals`] has left out those that the repository had lost.
+    pub fn forget_lost_notes(&self) {
+        lock(&self.current).0 = None;
+    }
+
     /// Returns each purge of the view by its note, with this node's progress.
     ///
     /// # Errors

@@ -316,7 +316,9 @@ impl<'a> HistoryCompletion<'a> {
     fn follows_parent(&mut self, child: Oid, parent: Oid) -> bool {
         let repo = self.objects.repo;
         if !self.removed.edges.contains(&(child, parent)) {
-            return !repo.hides_parent(&child, &parent);
+            // Any absent parent of a shallow commit looks cut, but a note that names the commit tells which are.
+            let is_named = || self.removed.edges.iter().any(|(named, _)| *named == child);
+            return !repo.hides_parent(&child, &parent) || is_named();
         }
         if !repo.is_shallow(&child) && !self.is_stored(&parent) {
             self.shallow.push(child);
@@ -482,5 +484,20 @@ mod tests {
         assert_eq!((check.fetched, check.missing), (10, 0));
         assert!(!repo.has(&history.blobs[0]).unwrap() && !repo.has(&history.commits[2]).unwrap());
         assert!(repo.is_shallow(&history.commits[3]));
+    }
+
+    #[test]
+    fn a_lost_parent_is_fetched_although_another_one_is_cut() {
+        let history = create_history();
+        let dir = tempfile::tempdir().unwrap();
+        let repo = BareRepo::create(dir.path()).unwrap();
+        repo.add_shallow([history.commits[3]]).unwrap();
+        let removed = RemovedObjects {
+            edges: [(history.commits[3], Oid::from([7; 20]))].into(),
+            ..RemovedObjects::default()
+        };
+
+        assert_eq!(complete(&repo, &history, &removed, |_| true).missing, 0);
+        assert!(repo.has(&history.commits[2]).unwrap());
     }
 }

@@ -39,6 +39,7 @@ mod in_place;
 mod invalidation;
 mod large;
 mod links;
+mod lost_objects;
 mod one_writer;
 mod open_handles;
 mod overlay;

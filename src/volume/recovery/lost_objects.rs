@@ -157,6 +157,7 @@ pub fn complete_open_volume(
     let check = complete_history(&objects, &heads, &removals, list_manifests(), &store)?;
     if check.fetched > 0 {
         volume.export.forget_lost_objects();
+        volume.remover.forget_lost_notes();
     }
     Ok(check)
 }
