@@ -143,7 +143,6 @@ pub fn complete_open_volume(
 ) -> VolumeResult<HistoryCheck> {
     let _no_prune = volume.repo.lease();
     let view = volume.view();
-    let removals = volume.remover.removals()?;
     // The commits of a recovery on a full disk exist only in memory.
     let mut heads = view.heads.to_vec();
     if volume.is_waiting_for_space() {
@@ -154,12 +153,22 @@ pub fn complete_open_volume(
     let store = |fetched: Vec<(Oid, GitObject)>| {
         chain::flush(&*volume.store, fetched).map_err(io::Error::other)
     };
-    let check = complete_history(&objects, &heads, &removals, list_manifests(), &store)?;
-    if check.fetched > 0 {
-        volume.export.forget_lost_objects();
-        volume.remover.forget_lost_notes();
+    let manifests = list_manifests();
+    let mut fetched = 0;
+    loop {
+        let removals = volume.remover.removals()?;
+        let mut check = complete_history(&objects, &heads, &removals, manifests.clone(), &store)?;
+        if check.fetched > 0 {
+            volume.export.forget_lost_objects();
+            volume.remover.forget_lost_notes();
+        }
+        fetched += check.fetched;
+        // A note that has come back changes what the history needs.
+        if check.fetched == 0 || volume.remover.removals()?.notes().eq(removals.notes()) {
+            check.fetched = fetched;
+            return Ok(check);
+        }
     }
-    Ok(check)
 }
 
 /// Like [`complete_open_volume`], for the directory of a volume that does not open, and its repository.

@@ -47,12 +47,8 @@ fn a_purge_counts_again_once_its_lost_note_is_fetched() {
             .ok_or_else(|| "absent".to_owned())
     };
     let fetch = |ids: &[Oid]| Vec::from_iter(ids.iter().map(find));
-    complete_open_volume(&b, Vec::new, &fetch).unwrap();
-    assert_eq!(count_purges(), 1);
-    assert_eq!(
-        complete_open_volume(&b, Vec::new, &fetch).unwrap().missing,
-        0
-    );
+    let check = complete_open_volume(&b, Vec::new, &fetch).unwrap();
+    assert_eq!((check.missing, count_purges()), (0, 1));
     a.stop().unwrap();
     b.stop().unwrap();
 }
